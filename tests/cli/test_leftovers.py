@@ -106,7 +106,7 @@ def test_a_stopped_worker_ends_although_a_handler_blocks_its_event_loop(installa
 @long
 def test_a_worker_ends_once_too_many_threads_hang_whoever_gave_them_up(installation):
     code = """
-import tidelog.roles.worker.pool_watch as watch
+import tidelog.roles.worker.runner.pool_watch as watch
 watch._FULL_SECONDS = watch._HANGING_SECONDS = 1
 watch.ThreadPoolExecutor = lambda **_: ThreadPoolExecutor(8)
 asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(16))
@@ -124,7 +124,7 @@ async def insist(limit: float | None) -> None:
 
 @long
 def test_up_goes_on_with_a_new_pool(installation):
-    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._FULL_SECONDS = 5"
+    code = SMALL_POOL + "\nimport tidelog.roles.worker.runner.pool_watch as watch; watch._FULL_SECONDS = 5"
     with start(installation, code, "up") as up:
         up.expect("Tidelog is up")
         for key in "ab":

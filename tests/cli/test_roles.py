@@ -143,7 +143,7 @@ def test_a_worker_exits_although_a_handler_blocks_its_event_loop() -> None:
         import asyncio, concurrent.futures, threading, time
         from tidelog.cli.roles import _exit_at_once
         from tidelog.runtime.worker_role import give_up_if_blocked
-        from tidelog.roles.worker.driver import WorkerHangs
+        from tidelog.roles.worker.driver.driver import WorkerHangs
 
         async def main():
             ended = concurrent.futures.Future()

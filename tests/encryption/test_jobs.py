@@ -217,7 +217,9 @@ class Customer(BaseModel):
 async def test_errors_quote_no_value_in_the_log_in_log_records_or_in_spans(caplog, monkeypatch):
     spans, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
-    monkeypatch.setattr("tidelog.roles.worker.tracing.current_tracer", lambda: provider.get_tracer("test"))
+    monkeypatch.setattr(
+        "tidelog.roles.worker.runner.tracing.current_tracer", lambda: provider.get_tracer("test")
+    )
     caplog.set_level(logging.DEBUG, "tidelog")
     app, details = shop(), {}
     own_log = logging.getLogger("encrypted-shop")

@@ -37,7 +37,7 @@ SUBJECTS = {
         (
             *(f"services/tidelog/values/{name}.py" for name in ("codec", "large", "reference", "stores")),
             "services/tidelog/client/sending/encoding.py",
-            "services/tidelog/roles/worker/attempt_codec.py",
+            "services/tidelog/roles/worker/runner/attempt_codec.py",
         ),
         ("tests/large_values", "tests/encryption"),
     ),

@@ -48,6 +48,23 @@ def test_only_imports_of_internal_names_follow_a_move(tmp_path):
     assert lines[5] == "last = 6"
 
 
+@pytest.mark.parametrize(
+    ("earlier", "current"),
+    [
+        ("driver import WorkerHangs", "driver.driver import WorkerHangs"),
+        ("tracing.current_tracer", "runner.tracing.current_tracer"),
+        ("driver.claims.Claims", "driver.claims.Claims"),
+        ("runner import pool_watch", "runner import pool_watch"),
+        ("driver_port.Began", "driver_port.Began"),
+    ],
+)
+def test_a_module_in_a_string_follows_its_move(tmp_path, earlier, current):
+    file = tmp_path / "test_old.py"
+    file.write_text(f"'tidelog.roles.worker.{earlier}'")
+    follow_moves(file, public=set())
+    assert file.read_text() == f"'tidelog.roles.worker.{current}'"
+
+
 FILES = {
     "helpers.py": "LIMIT = 1\nUNUSED = 1\ndef limit(): return LIMIT",
     "shop/conftest.py": """

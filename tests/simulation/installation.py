@@ -30,7 +30,7 @@ from tidelog.log.port import Isolation, LogUnavailable, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
-from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.driver.driver import WorkerHangs
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog_events.identity import partition_of

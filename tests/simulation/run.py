@@ -32,7 +32,7 @@ from tidelog.observer.dead_letters import request_redrive
 from tidelog.roles.engine import processor
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.store import StoreFailed
-from tidelog.roles.worker.reports import Reports
+from tidelog.roles.worker.driver.reports import Reports
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, from_seconds
 

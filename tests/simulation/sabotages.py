@@ -38,7 +38,7 @@ from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
-from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.engines import Engines
 from tidelog_events.steps import StepKind, StepValue
 from tidelog_projections.tables.fold import Changes

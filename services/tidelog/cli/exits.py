@@ -50,7 +50,7 @@ def exit_code(error: TidelogError) -> int:
     from tidelog.monitor.security.access import MonitorError
     from tidelog.observer.errors import UnknownObserver
     from tidelog.roles.worker.dispatch import BadDispatch
-    from tidelog.roles.worker.driver import WorkerHangs
+    from tidelog.roles.worker.driver.driver import WorkerHangs
     from tidelog.roles.worker.lifespan import LifespanFailed
     from tidelog.roles.worker.settings import BadWorkerSettings
     from tidelog.settings import SettingsError

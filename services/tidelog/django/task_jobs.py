@@ -31,7 +31,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.signature import DefinitionError
 from tidelog.handler.tracebacks import attach_error
 from tidelog.retry import Retry
-from tidelog.roles.worker.endings import Forecast, forecast
+from tidelog.roles.worker.runner.endings import Forecast, forecast
 from tidelog.util.annotations import signature_of
 from tidelog.util.redaction import WithoutMessages
 from tidelog_events.identity import queue_name

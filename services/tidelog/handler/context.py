@@ -20,6 +20,7 @@ from tidelog.client.methods.base import guarded_client
 from tidelog.encryption import DataKeyErased
 from tidelog.handler.durable.waits import new_wait
 from tidelog.handler.failure import MAX_SCANNED_CHARS
+from tidelog.handler.readers import ReadProgress
 from tidelog.retry import is_last
 from tidelog.topics.source_record import SourceRecord, StoredRecord
 from tidelog.util.clock import wall_clock
@@ -53,9 +54,6 @@ if TYPE_CHECKING:
     from tidelog_events.record import JobRecord
 else:  # with this function, type checkers would accept any name
     __getattr__ = context_attribute
-
-ReadProgress: TypeAlias = Callable[[], Progress]
-"""Returns the newest progress of an attempt."""
 
 _OUTPUT_SECONDS: Final = 30.0
 """How long to wait for parents and members. The engine may start a job before Postgres has their ends."""

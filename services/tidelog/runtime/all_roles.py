@@ -10,7 +10,7 @@ from typing import Final
 
 from tidelog.app import App
 from tidelog.roles.observer.handlers import SharedLoop
-from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.driver.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.connections import open_log

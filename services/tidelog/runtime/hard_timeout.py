@@ -23,10 +23,10 @@ from msgspec import DecodeError, msgpack
 from tidelog.app import App
 from tidelog.client.sending.inbox import Inbox
 from tidelog.log.port import Log, NewRecord
-from tidelog.roles.worker.attempts import CANCEL_SECONDS
-from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.driver.attempts import CANCEL_SECONDS
+from tidelog.roles.worker.driver.driver import WorkerHangs
 from tidelog.roles.worker.outcomes import returned
-from tidelog.roles.worker.scoreboard import Scoreboard
+from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.stopping import flush_logs

@@ -20,8 +20,8 @@ from typing import Any, Final
 from msgspec import DecodeError, json
 
 from tidelog.handler.failure import keep_head_and_tail
-from tidelog.roles.worker.attempts import CANCEL_SECONDS
-from tidelog.roles.worker.scoreboard import SLOT_BYTES, TICK_SECONDS, AttemptEntry, Entry, ThreadEntry
+from tidelog.roles.worker.driver.attempts import CANCEL_SECONDS
+from tidelog.roles.worker.runner.scoreboard import SLOT_BYTES, TICK_SECONDS, AttemptEntry, Entry, ThreadEntry
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, redacted

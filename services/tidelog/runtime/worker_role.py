@@ -16,10 +16,10 @@ from tidelog.client.sending.exchange import Exchange
 from tidelog.handler.schedules import ScheduleSync
 from tidelog.log.address import open_log as open_address
 from tidelog.metrics.probes import Probe, expected
-from tidelog.roles.worker.driver import WorkerHangs
-from tidelog.roles.worker.group_stop import watch_for_stop
+from tidelog.roles.worker.driver.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
-from tidelog.roles.worker.pool_watch import watch_pool
+from tidelog.roles.worker.runner.group_stop import watch_for_stop
+from tidelog.roles.worker.runner.pool_watch import watch_pool
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.connections import open_client, open_log

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from tidelog.handler.context import CancelSignal
 from tidelog.handler.durable.step_port import OnPath
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent, LeaseKey
-from tidelog.roles.worker.execution import HandlerExecutor
+from tidelog.roles.worker.runner.execution import HandlerExecutor
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.replays import HandlerPaths

@@ -16,10 +16,10 @@ from math import inf
 from msgspec.structs import replace
 
 from tidelog.client.client import Client
-from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.driver_port import Answered, Event
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.handlers import VirtualExecutor

@@ -43,7 +43,7 @@ _CONTEXT = multiprocessing.get_context("forkserver")
 _COMMAND = typer.main.get_command(app)
 _LAZY = (
     *("admin.move.restore", "admin.doctor.examine", "client.client", "encryption.rows", "log.address"),
-    *("monitor.security.access", "roles.projector.snapshot", "roles.worker.driver", "settings"),
+    *("monitor.security.access", "roles.projector.snapshot", "roles.worker.driver.driver", "settings"),
 )
 _CONTEXT.set_forkserver_preload(
     [__name__, "pytest", "rich.table", *(f"tidelog.{name}" for name in _LAZY)]

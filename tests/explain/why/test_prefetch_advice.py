@@ -9,7 +9,7 @@ from tests.at_work import at_work
 from tests.explain.why.session import Session
 
 from tidelog.handler.definitions import declare
-from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.roles.worker.worker import Worker

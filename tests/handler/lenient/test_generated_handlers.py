@@ -27,7 +27,7 @@ from pydantic import BaseModel
 
 from tidelog import App, CallFailed, JobContext, Retry, SignalTimeout
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog.testing import Harness
 from tidelog_events.states import JobState
 

@@ -24,7 +24,7 @@ from tests.handler.strict.shop import JOB, let_workers_linger
 from tidelog import App, CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
 from tidelog.core.rules import outcome
 from tidelog.handler.durable.strict import scheduler
-from tidelog.roles.worker.step_host import WorkerStepHost
+from tidelog.roles.worker.runner.step_host import WorkerStepHost
 from tidelog.testing import Harness
 from tidelog.testing.virtual_time import has_ready_callbacks
 

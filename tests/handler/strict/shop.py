@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from tidelog import App, Retry
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog.testing import Harness
 
 JOB = "default/a"

@@ -20,7 +20,7 @@ from tidelog import (
     StepFailed,
     StrictContext,
 )
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 
 DAY = 86_400
 ONCE = Retry(1)

@@ -11,7 +11,7 @@ import pytest
 from tests.handler.strict.shop import JOB
 
 from tidelog import InvalidStep, Retry, Snooze, Step, StrictContext
-from tidelog.roles.worker.group_stop import watch_for_stop
+from tidelog.roles.worker.runner.group_stop import watch_for_stop
 
 
 async def test_a_broken_rule_in_a_task_ends_a_handler_that_never_awaits_the_task(shop):

@@ -9,7 +9,7 @@ from tests.handler.strict.shop import JOB, let_workers_linger
 
 from tidelog import StrictContext
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.roles.worker.step_host import WorkerStepHost
+from tidelog.roles.worker.runner.step_host import WorkerStepHost
 from tidelog.testing import WorkerSettings
 
 WIDTH = 100

@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.releases.checkout import ROOT
+from tests.releases.own_tests.plugin.moved_modules import with_current_paths
 
 PACKAGES = ("events", "projections", "services")
 
@@ -68,7 +69,7 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
 
 def follow_moves(file: Path, public: set[str]) -> None:
     """Rewrite a file in place. Its lines keep their numbers."""
-    text = file.read_text(encoding="utf-8")
+    text = with_current_paths(file.read_text(encoding="utf-8"))
     lines = text.split("\n")
     for node in _statements(ast.parse(text)):
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tidelog"):

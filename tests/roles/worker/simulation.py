@@ -9,7 +9,7 @@ from typing import Any, Literal, TypeVar
 from tests.roles.worker.grants import granted
 
 from tidelog.roles.worker.dispatch import DispatchPolicy, Strict
-from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.driver_port import (
     Action,
     Answered,

@@ -13,7 +13,7 @@ from tests.cli.running import SECONDS, Installation
 from tidelog import App, JobContext, NewJob, Retry, Settings
 from tidelog.cli.admin import initialise
 from tidelog.handler.chunks import Chunking
-from tidelog.roles.worker.leases import Heartbeats
+from tidelog.roles.worker.driver.leases import Heartbeats
 from tidelog_events.transitions import Succeeded
 
 

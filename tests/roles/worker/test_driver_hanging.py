@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 
 import pytest
+from msgspec.structs import replace
 from tests.roles.worker.simulation import Simulation, granting, key_of
 
 from tidelog.roles.worker.driver_port import Began, Drain, StopUnstarted, ThreadsHang
 from tidelog_events.commands import Failure
+from tidelog_events.instants import from_seconds
 from tidelog_events.replies import Grant
 
 
@@ -36,6 +38,17 @@ def test_a_hanging_handler_is_reported_and_loses_its_slot(caplog: pytest.LogCapt
     assert not sim.reports, "it was reported before"
     assert sim.driver.unfinished() == []
     assert sim.driver.running == 0
+
+
+@pytest.mark.parametrize(("deadline", "words"), [(34, "will not be retried"), (90, "will be retried")])
+def test_the_log_says_whether_a_hanging_job_has_passed_its_deadline(caplog, deadline, words) -> None:
+    sim, granted_at = Simulation(concurrency=1), 1_800_000_000
+    expiry = from_seconds(granted_at + 60)
+    job = replace(sim.job("a"), lease_expiry=expiry, deadline=from_seconds(granted_at + deadline))
+    sim.grant(sim.claim(), job)
+    begin(sim, job)
+    sim.advance(35)
+    assert words in caplog.text
 
 
 def test_with_too_many_hanging_handlers_the_worker_finishes_the_others_and_ends(caplog) -> None:

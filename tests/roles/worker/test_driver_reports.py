@@ -11,9 +11,9 @@ from tests.roles.worker.grants import granted
 from tests.roles.worker.simulation import PARTITIONS, WORKER, Simulation, id_of, partitions_of
 
 from tidelog.roles.worker.dispatch import Strict
+from tidelog.roles.worker.driver.reports import Reports
 from tidelog.roles.worker.driver_port import SendFailed
 from tidelog.roles.worker.outcomes import max_size, succeeded
-from tidelog.roles.worker.reports import Reports
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.commands import CancelledOutcome, Failure, Report, ReturnedOutcome, Success, Unroutable
 from tidelog_events.identity import CommandId, JobId

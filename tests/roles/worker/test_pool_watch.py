@@ -13,7 +13,7 @@ from tests.roles.engine.house import eventually
 
 from tidelog.handler.chunks import Chunking
 from tidelog.handler.context import running_job
-from tidelog.roles.worker import pool_watch
+from tidelog.roles.worker.runner import pool_watch
 from tidelog_events.transitions import Succeeded
 
 SIZE = 20

@@ -19,7 +19,7 @@ from tidelog.handler.definitions import declare
 from tidelog.handler.failure import GiveUp, TryAgain
 from tidelog.roles.worker.driver_port import Began, Ended, HandlerEvent, LeaseKey, StopReason
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog.testing import Harness
 from tidelog.util.clock import wall_clock
 from tidelog_events.commands import CancelledOutcome, Failure, Outcome, ReturnedOutcome, Success, Unroutable
@@ -390,7 +390,9 @@ def defect(*_: object, **__: object) -> None:
 
 
 @pytest.mark.parametrize("wire_name", ["as_async", "as_plain"])
-@pytest.mark.parametrize("place", ["runner.Began", "runner._enter", "endings.verdict_on", "outcomes.add_log"])
+@pytest.mark.parametrize(
+    "place", ["runner.runner.Began", "runner.runner._enter", "runner.endings.verdict_on", "outcomes.add_log"]
+)
 async def test_a_defect_of_the_worker_is_logged_and_ends_the_attempt(
     jobs: Jobs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, place: str, wire_name: str
 ) -> None:

@@ -20,10 +20,10 @@ from tidelog.handler.durable.errors import InvalidStep, StepChanged
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.steps import StrictSteps
 from tidelog.handler.durable.waits import Snooze, Waiting
-from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import LAST_INSTANT

@@ -10,7 +10,8 @@ from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import CallOptions, NewJob
 from tidelog.editions import Edition
-from tidelog.handler.durable.cursor import Cursor, ReadCursor
+from tidelog.handler.durable.cursor import Cursor
+from tidelog.handler.readers import ReadCursor, ReadNotes
 from tidelog.retry import Retry
 from tidelog.util.redaction import Redact
 from tidelog.values.large import LargeValues
@@ -22,7 +23,6 @@ from tidelog_events.step_notes import StepNote
 from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue
 
 T = TypeVar("T")
-ReadNotes: TypeAlias = Callable[[], tuple[StepNote, ...]]
 OnPath: TypeAlias = Callable[[str, Callable[[], Any] | None], str | None]
 """Compares a request of the handler with what earlier attempts asked for at the same point.
 

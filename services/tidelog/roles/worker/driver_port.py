@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
 
 from tidelog.handler.attempt_log import AttemptLog
-from tidelog.handler.context import ReadProgress
-from tidelog.handler.durable.cursor import ReadCursor
-from tidelog.handler.durable.step_port import ReadNotes
+from tidelog.handler.readers import ReadCursor, ReadNotes, ReadProgress
 from tidelog_events.commands import Claim, Heartbeat, Outcome, Report
 from tidelog_events.identity import CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
@@ -149,3 +147,11 @@ class Outgoing(Struct, frozen=True):
     queue: QueueName
     command_id: CommandId
     command: Claim | Heartbeat | Report
+
+
+class EngineNotes(Protocol):
+    """Takes what the driver learns about engines. `Engines` implements it."""
+
+    def note_grant(self, queue: QueueName, at: int, sent_at: float, received_at: float) -> None: ...
+
+    def note_takeover(self) -> None: ...

@@ -10,7 +10,6 @@ import random
 from contextlib import suppress
 from typing import Final, assert_never
 
-from tidelog.client.building.ids import now
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.durable.waits import Waiting
 from tidelog.handler.failure import FailureText
@@ -53,6 +52,7 @@ def job_fields(job: Grant | Outcome) -> dict[str, object]:
 def log_failure(
     grant: Grant,
     error: str,
+    now: Instant,
     *,
     due: NextDue = BY_POLICY,
     exception: BaseException | None = None,
@@ -63,7 +63,7 @@ def log_failure(
 
     With debug logging, warnings have their traceback too. `error` is redacted already, `exception` is not.
     """
-    level = logging.ERROR if is_last(grant, now(), due) else logging.WARNING
+    level = logging.ERROR if is_last(grant, now, due) else logging.WARNING
     if not logger.isEnabledFor(level):
         return
     arguments: tuple[object, ...] = (grant.job_id, escape(grant.wire_name), grant.attempt)

@@ -22,7 +22,7 @@ from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Pro
 from tidelog.log.topics import SLOTS_WAIT, Topics
 from tidelog.metrics.probes import Probe, log_responds
 from tidelog.roles.worker.dispatch import DispatchPolicy
-from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.driver_port import (
     Answered,
     Began,
@@ -39,7 +39,7 @@ from tidelog.roles.worker.driver_port import (
     ThreadsHang,
 )
 from tidelog.roles.worker.engines import Engines
-from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog.roles.worker.settings import WorkerLimits, WorkerSettings
 from tidelog.roles.worker.stalls import StallWatch
 from tidelog.util.formatting import byte_size

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 from tidelog.client.client import Client
 from tidelog.client.sending.inbox import reply_id
 from tidelog.log.topics import Topics
-from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS
-from tidelog.roles.worker.driver import CLOSE_SECONDS, WorkerHangs
+from tidelog.roles.worker.driver.attempts import SHUTDOWN_CANCEL_SECONDS
+from tidelog.roles.worker.driver.driver import CLOSE_SECONDS, WorkerHangs
 from tidelog.roles.worker.driver_port import Drain, ThreadsHang
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.runner import Runner
-from tidelog.roles.worker.scoreboard import Scoreboard
+from tidelog.roles.worker.runner.runner import Runner
+from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError

@@ -1,6 +1,6 @@
 """The plugin of pytest for a run of a release's tests. It leaves tests out by rules, and saves the outcomes.
 
-It stands alone in its folder, because in that run `tests` is the package of the release.
+It has a folder of its own, because in that run `tests` is the package of the release.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from moved_modules import with_current_paths
 
 NEEDS_SERVER = "left out: they need a server"
 STARTS_COMMAND = "left out: they start `tidelog` as a process, which may start a server"
@@ -54,6 +55,8 @@ def _refuse_servers(event, arguments):
 
 def _patch(monkeypatch, target, *arguments, patch=pytest.MonkeyPatch.setattr, **options):
     """The manuals name nothing that programs may patch, so a target that is missing was internal."""
+    if isinstance(target, str):
+        target = with_current_paths(target)
     try:
         patch(monkeypatch, target, *arguments, **options)
     except (AttributeError, ImportError):

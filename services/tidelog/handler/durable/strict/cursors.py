@@ -10,9 +10,10 @@ import threading
 from functools import partial
 from typing import Final, cast
 
-from tidelog.handler.durable.cursor import Cursor, ReadCursor
+from tidelog.handler.durable.cursor import Cursor
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
+from tidelog.handler.readers import ReadCursor
 from tidelog_events.bounds import MAX_CURSOR_BYTES
 from tidelog_events.jsontext import NULL, Json, JsonBytes, dumps, loads
 from tidelog_events.replies import Grant

@@ -19,9 +19,9 @@ from typing import Final
 from msgspec import UNSET
 
 from tidelog.roles.worker import outcomes
-from tidelog.roles.worker.attempts import Attempts
+from tidelog.roles.worker.driver.attempts import Attempts
+from tidelog.roles.worker.driver.leases import Phase
 from tidelog.roles.worker.driver_port import LeaseKey
-from tidelog.roles.worker.leases import Phase
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog_events.bounds import SUSPECT_SECONDS
 from tidelog_events.instants import Instant, from_seconds, later

@@ -37,8 +37,6 @@ from tidelog.handler.strict_context import StrictContext
 from tidelog.handler.topics import RecordNotStored, RecordUndecodable, arguments_of
 from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker import outcomes
-from tidelog.roles.worker.attempt_codec import AttemptCodec, StoreWaits, has_references, refuse_envelopes
-from tidelog.roles.worker.chunks import Chunks
 from tidelog.roles.worker.driver_port import (
     Action,
     Began,
@@ -54,14 +52,21 @@ from tidelog.roles.worker.driver_port import (
     StopReason,
     StopUnstarted,
 )
-from tidelog.roles.worker.endings import Endings, stopped_outcome
 from tidelog.roles.worker.engines import STRICT_STEPS, UPGRADE_ENGINES, Engines
-from tidelog.roles.worker.execution import EncryptedAttemptLog, HandlerExecutor, HandlerRun
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
-from tidelog.roles.worker.scoreboard import Scoreboard
-from tidelog.roles.worker.step_host import WorkerStepHost
-from tidelog.roles.worker.tracing import tracing_middleware
+from tidelog.roles.worker.runner.attempt_codec import (
+    AttemptCodec,
+    StoreWaits,
+    has_references,
+    refuse_envelopes,
+)
+from tidelog.roles.worker.runner.chunks import Chunks
+from tidelog.roles.worker.runner.endings import Endings, stopped_outcome
+from tidelog.roles.worker.runner.execution import EncryptedAttemptLog, HandlerExecutor, HandlerRun
+from tidelog.roles.worker.runner.scoreboard import Scoreboard
+from tidelog.roles.worker.runner.step_host import WorkerStepHost
+from tidelog.roles.worker.runner.tracing import tracing_middleware
 from tidelog.topics.source_record import StoredRecord
 from tidelog.util.redaction import WithoutMessages
 from tidelog.util.threads import CallQueue

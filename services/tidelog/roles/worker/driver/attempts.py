@@ -9,12 +9,12 @@ from __future__ import annotations
 from math import inf
 from typing import assert_never
 
-from tidelog.handler.context import ReadProgress
-from tidelog.handler.durable.cursor import ReadCursor
-from tidelog.handler.durable.step_port import ReadNotes
 from tidelog.handler.failure import FailureText
+from tidelog.handler.readers import ReadCursor, ReadNotes, ReadProgress
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver.leases import Heartbeats, HeldLease, Phase
+from tidelog.roles.worker.driver.reports import ReportedRow, Reports
 from tidelog.roles.worker.driver_port import (
     Action,
     Began,
@@ -26,13 +26,12 @@ from tidelog.roles.worker.driver_port import (
     StopReason,
     StopUnstarted,
 )
-from tidelog.roles.worker.leases import Heartbeats, HeldLease, Phase
 from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
-from tidelog.roles.worker.reports import ReportedRow, Reports
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.util.formatting import first_few
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
+from tidelog_events.instants import Instant, from_seconds
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
 
 CANCEL_SECONDS = 5.0
@@ -234,7 +233,7 @@ class Attempts:
             elif lease.phase is Phase.RUNNING:
                 self._lose(lease, "the engine did not renew it")
 
-    def confirm(self, row: ReportedRow) -> None:
+    def confirm(self, row: ReportedRow, now: float) -> None:
         """Take an engine's result for an outcome."""
         outcome = row.outcome
         lease = self._held.get(_key(outcome))
@@ -267,6 +266,7 @@ class Attempts:
                     lease,
                     f"OutputTooLarge: the handler finished, but the engine cannot store its output of "
                     f"{size:,} bytes of JSON. Store the data elsewhere and return a reference to it.",
+                    now,
                     due=None,
                 )
             case RowResult.FOLLOW_UP_REFUSED:
@@ -274,16 +274,17 @@ class Attempts:
                     lease,
                     "FollowUpRefused: the handler finished, but the engine rejected one of its follow-ups, "
                     "and enqueued none. Check that workers and engines have the same release.",
+                    now,
                     due=None,
                 )
             case RowResult.WAIT_REFUSED:
                 reason = row.message or "its records or the names of its waits would exceed a bound"
                 error = f"WaitRefused: the job cannot wait: {reason}. To wait in a loop, raise `Snooze`."
-                self._report_failure(lease, error, due=None)
+                self._report_failure(lease, error, now, due=None)
             case _:
                 assert_never(row.result)
 
-    def reject(self, rows: list[Outcome], message: str) -> None:
+    def reject(self, rows: list[Outcome], message: str, now: float) -> None:
         """An engine rejected a report as invalid. Report each row alone, and then as a failure."""
         for row in rows:
             lease = self._held.get(_key(row))
@@ -306,6 +307,7 @@ class Attempts:
                 self._report_failure(
                     lease,
                     f"ReportRejected: the engine rejected the outcome {row.TYPE}: {message}",
+                    now,
                     due=None if isinstance(row, Success) else BY_POLICY,
                 )
 
@@ -386,7 +388,7 @@ class Attempts:
                 failure.failure_detail = failure.error + stack
                 if lease.began and lease.began.log is not None:
                     outcomes.add_log(failure, lease.began.log)
-                log_failure(lease.grant, failure.error, stack=stack)
+                log_failure(lease.grant, failure.error, self._engine_time(lease, now), stack=stack)
                 self._report(lease, failure, withhold=self._hard_timeout)
                 return self._mark_hanging(lease, now)
             logger.warning(
@@ -459,14 +461,18 @@ class Attempts:
         else:
             self._reports.add(outcome, give_up_at=self._report_deadline(lease))
 
-    def _report_failure(self, lease: HeldLease | None, error: str, *, due: NextDue) -> None:
+    def _report_failure(self, lease: HeldLease | None, error: str, now: float, *, due: NextDue) -> None:
         """Report a failure in place of an outcome that the engine rejected."""
         if lease is not None:
-            log_failure(lease.grant, error, due=due)
+            log_failure(lease.grant, error, self._engine_time(lease, now), due=due)
             failure = outcomes.failed(lease.grant, FailureText(error, error), due=due)
             if lease.read_cursor is not None:
                 outcomes.add_cursor(failure, lease.read_cursor())
             self._reports.add(failure, give_up_at=self._report_deadline(lease), alone=True)
+
+    def _engine_time(self, lease: HeldLease, now: float) -> Instant:
+        """The time of the grant on the engine's clock, plus the time since its arrival."""
+        return Instant(lease.grant.lease_expiry + from_seconds(now - lease.received_at - self._lease_seconds))
 
     def _report_deadline(self, lease: HeldLease) -> float:
         """When the lease has certainly expired, even if it was renewed and the reply was lost."""

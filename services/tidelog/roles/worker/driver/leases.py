@@ -15,9 +15,7 @@ from math import inf
 
 from msgspec import UNSET
 
-from tidelog.handler.context import ReadProgress
-from tidelog.handler.durable.cursor import ReadCursor
-from tidelog.handler.durable.step_port import ReadNotes
+from tidelog.handler.readers import ReadCursor, ReadNotes, ReadProgress
 from tidelog.roles.worker.driver_port import Began, LeaseKey, Outgoing, StopReason
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.commands import Heartbeat, HeartbeatRow

@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 from msgspec import Struct, json
 
 from tidelog.roles.worker.driver_port import LeaseKey
-from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun, T, thread_name
+from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun, T, thread_name
 from tidelog.util.formatting import escape_lines
 from tidelog.util.redaction import Redact, redacted
 from tidelog.util.threads import Work

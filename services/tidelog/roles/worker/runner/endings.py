@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from tidelog.client.building import ids
 from tidelog.encryption import DataKeyErased, DataKeyMissing, KeyStoreUnavailable
 from tidelog.handler.context import JobContext
 from tidelog.handler.durable.errors import CancelJob, InvalidStep, StepChanged
@@ -25,10 +26,10 @@ from tidelog.handler.signature import OutputNotJson
 from tidelog.retry import BY_POLICY, NextDue, Retry, is_last
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver_port import StopReason
-from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
-from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
 from tidelog.roles.worker.registry import UnroutableJob
+from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
+from tidelog.roles.worker.runner.group_stop import is_group_stop
 from tidelog.util.clock import Clock
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, redacted
@@ -117,7 +118,7 @@ class Endings:
                 output = run.codec.encrypt("output", output)
             outcome = outcomes.succeeded(run.grant, output, tags, run.context.follow_ups, self._max_output)
         if isinstance(outcome, Failure):
-            log_failure(run.grant, outcome.error, due=None)
+            log_failure(run.grant, outcome.error, ids.now(), due=None)
         return outcome
 
     def raised(self, run: HandlerRun, error: BaseException) -> Outcome | None:
@@ -163,7 +164,7 @@ class Endings:
                 return stopped_outcome(run, error)
             return replace(outcomes.cancelled(run.grant), cause=text.error)
         self._executor.raised(run.grant, error)
-        log_failure(run.grant, text.error, due=due, exception=error, redact=run.redact)
+        log_failure(run.grant, text.error, ids.now(), due=due, exception=error, redact=run.redact)
         outcome = outcomes.failed(run.grant, text, run.context.added_tags, due=due)
         if isinstance(steps := run.context.used_steps, StrictSteps) and type(error) is not InvalidStep:
             with suppress(Exception):  # every attribute of an exception may be the handler's code
@@ -214,7 +215,7 @@ def stopped_outcome(run: HandlerRun, error: BaseException | None = None) -> Outc
             return outcomes.cancelled(run.grant)
         case StopReason.TIMED_OUT:
             outcome = outcomes.timed_out(run.grant, run.definition.timeout or 0.0, run.context.added_tags)
-            log_failure(run.grant, outcome.error, exception=error, redact=run.redact)
+            log_failure(run.grant, outcome.error, ids.now(), exception=error, redact=run.redact)
             return outcome
         case StopReason.LEASE_LOST:
             return None

@@ -22,8 +22,8 @@ from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.failure import TryAgain, failure_text
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
-from tidelog.roles.worker.endings import Forecast, forecast
-from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun, first_of_chunk
+from tidelog.roles.worker.runner.endings import Forecast, forecast
+from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun, first_of_chunk
 from tidelog.util.formatting import plural
 from tidelog.util.threads import CallQueue
 from tidelog_events.instants import SECOND

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
+from tidelog.roles.worker.driver.reports import Reports
 from tidelog.roles.worker.driver_port import Action, LeaseKey, Start
 from tidelog.roles.worker.outcomes import cancelled, returned
-from tidelog.roles.worker.reports import Reports
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.commands import Outcome, ReturnedOutcome, Success
 from tidelog_events.identity import QueueName, queue_of

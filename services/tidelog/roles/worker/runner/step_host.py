@@ -15,18 +15,18 @@ from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
 from tidelog.editions import Edition
-from tidelog.handler.durable.cursor import ReadCursor
-from tidelog.handler.durable.step_port import OnPath, ReadNotes, UnsentStep
+from tidelog.handler.durable.step_port import OnPath, UnsentStep
 from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
+from tidelog.handler.readers import ReadCursor, ReadNotes
 from tidelog.log.port import LogUnavailable
 from tidelog.retry import BY_POLICY, Retry
-from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import StopReason
 from tidelog.roles.worker.engines import STRICT_STEPS, UNDOS, UPGRADE_ENGINES, EngineFeature, Engines
-from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_lost_lease, logger
-from tidelog.roles.worker.tracing import trace_failed_try
+from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
+from tidelog.roles.worker.runner.group_stop import is_group_stop
+from tidelog.roles.worker.runner.tracing import trace_failed_try
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, WithoutMessages
 from tidelog.util.threads import Work

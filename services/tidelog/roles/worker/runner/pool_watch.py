@@ -16,8 +16,8 @@ from math import inf
 from typing import Any, Final
 
 from tidelog.handler.context import JobContext, running_job
-from tidelog.roles.worker.execution import first_of_chunk
 from tidelog.roles.worker.outcomes import logger
+from tidelog.roles.worker.runner.execution import first_of_chunk
 from tidelog.util.formatting import first_few
 
 _CHECK_SECONDS: Final = 1.0

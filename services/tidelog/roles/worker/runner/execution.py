@@ -13,8 +13,8 @@ from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.durable.step_port import OnPath
-from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
+from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
 from tidelog.roles.worker.stalls import THREAD_PREFIX
 from tidelog.util.clock import wall_clock
 from tidelog.util.redaction import Redact

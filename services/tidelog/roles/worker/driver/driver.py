@@ -15,9 +15,13 @@ from collections.abc import Iterable, Sequence
 from math import ceil, inf
 from typing import assert_never
 
-from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
-from tidelog.roles.worker.claims import Claims
 from tidelog.roles.worker.dispatch import DispatchPolicy
+from tidelog.roles.worker.driver.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
+from tidelog.roles.worker.driver.claims import Claims
+from tidelog.roles.worker.driver.leases import Heartbeats
+from tidelog.roles.worker.driver.prefetch import Prefetched
+from tidelog.roles.worker.driver.reports import Reports
+from tidelog.roles.worker.driver.suspects import Suspects
 from tidelog.roles.worker.driver_port import (
     Action,
     Answered,
@@ -25,6 +29,7 @@ from tidelog.roles.worker.driver_port import (
     CursorChanged,
     Drain,
     Ended,
+    EngineNotes,
     Event,
     HasNotes,
     LeaseKey,
@@ -35,13 +40,8 @@ from tidelog.roles.worker.driver_port import (
     Stored,
     ThreadsHang,
 )
-from tidelog.roles.worker.engines import Engines
-from tidelog.roles.worker.leases import Heartbeats
 from tidelog.roles.worker.outcomes import job_fields, logger, returned
-from tidelog.roles.worker.prefetch import Prefetched
-from tidelog.roles.worker.reports import Reports
 from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
-from tidelog.roles.worker.suspects import Suspects
 from tidelog.util.formatting import first_few, plural
 from tidelog_events.commands import Outcome
 from tidelog_events.errors import TidelogError
@@ -115,7 +115,7 @@ class Driver:
         retries: dict[str, RetryPolicy] | None = None,
         *,
         hard_timeout: bool = False,
-        engines: Engines | None = None,
+        engines: EngineNotes | None = None,
         may_crash: bool = True,
     ) -> None:
         self._worker_id = worker_id
@@ -301,7 +301,7 @@ class Driver:
                 self._attempts.renew(answer)
             case ReportReply():
                 for row in self._reports.complete(answer):
-                    self._attempts.confirm(row)
+                    self._attempts.confirm(row, now)
             case _:
                 logger.warning("Ignored a reply of type %r: workers send no such command.", answer.type)
 
@@ -357,7 +357,7 @@ class Driver:
         )
         self._claims.reject(command_id := reply.command_id)
         if command_id is not None and not self._claim_or_heartbeat_failed(command_id, now):
-            self._attempts.reject(self._reports.reject(command_id), reply.message)
+            self._attempts.reject(self._reports.reject(command_id), reply.message, now)
 
     def _claim_or_heartbeat_failed(self, command_id: CommandId, now: float) -> bool:
         """Note that a command has failed. Returns False if it was a report."""
