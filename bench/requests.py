@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 from typing import Any, Final
 
-from aiokafka.conn import AIOKafkaConnection
+from aiokafka.conn import AIOKafkaConnection  # noqa: TID251  it counts what connections send
 
 _FOLDER: Final = "BENCH_REQUESTS"
 _COUNTS: Final = struct.Struct("qq")

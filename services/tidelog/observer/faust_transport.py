@@ -23,7 +23,7 @@ from aiokafka.errors import InvalidConfigurationError, KafkaError, PolicyViolati
 from aiokafka.protocol.metadata import MetadataRequest
 from faust.transport.drivers import aiokafka as driver
 
-from tidelog.log.kafka.leaders import fetch_from_leaders
+from tidelog.log.kafka.patches.consumer import fetch_from_leaders
 from tidelog.log.kafka.topic_configs import MIN_INSYNC
 
 if TYPE_CHECKING:

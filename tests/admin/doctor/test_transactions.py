@@ -22,7 +22,7 @@ from tidelog.admin.doctor.findings import CheckContext, Health
 from tidelog.inspection import transactions
 from tidelog.inspection.transactions import TransactionWatch, describe_open
 from tidelog.log.address import open_log
-from tidelog.log.kafka.client import BrokerClient
+from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.metrics.definitions import COMMANDS_BEHIND
 from tidelog.metrics.serving import read_unread, reading

@@ -14,8 +14,8 @@ from aiokafka.protocol.transaction import EndTxnRequest
 from aiokafka.record.util import calc_crc32c
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, append, read_to_end, record, until, values
 
-from tidelog.log.kafka.client import BrokerClient
-from tidelog.log.kafka.requests import OffsetForLeaderEpochRequest
+from tidelog.log.kafka.patches.client import BrokerClient
+from tidelog.log.kafka.patches.requests import OffsetForLeaderEpochRequest
 from tidelog.log.port import Isolation, Log, OutcomeUnknown, RecordTooLarge, TopicPartition, UnknownTopic
 
 _TOO_LARGE = secrets.token_hex(2_500)  # also when it is compressed

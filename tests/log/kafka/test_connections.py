@@ -16,11 +16,11 @@ from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.metadata import MetadataRequest
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, until
 
-from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import Connection
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaSecurity
+from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import LogUnavailable, TopicPartition, TopicSpec
 
 _API_VERSIONS = 18

@@ -9,7 +9,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from tests.client.core_engine import until
 from tests.log.conformance.cluster import SECONDS, next_values, record, values
 
-from tidelog.log.kafka import client
+from tidelog.log.kafka.patches import client
 from tidelog.log.port import TopicPartition
 
 _LONG_MS = 200_000

@@ -28,7 +28,7 @@ from tidelog.admin.doctor.topics import check_topics
 from tidelog.cli.admin import initialise
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.origin import ForeignState
-from tidelog.log.kafka.client import BrokerClient
+from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values, scan
 from tidelog.log.topics import TopicReplaced, Topics, TopicWatch

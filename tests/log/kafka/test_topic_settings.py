@@ -16,7 +16,7 @@ from aiokafka.protocol.admin import DescribeConfigsRequest
 from tidelog.admin.doctor.findings import Health
 from tidelog.admin.doctor.topics import judge_topics
 from tidelog.log.kafka import admin
-from tidelog.log.kafka.client import BrokerClient
+from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import Cleanup, Log, LogError, LogUnavailable, TopicSpec
 from tidelog.log.topics import Topics
 

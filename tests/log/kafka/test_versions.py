@@ -13,7 +13,7 @@ import pytest
 from packaging.requirements import Requirement
 from tests.cli.running import Installation
 
-from tidelog.log.kafka.requests import StableOffsetsRequest
+from tidelog.log.kafka.patches.requests import StableOffsetsRequest
 from tidelog.log.kafka.versions import FOR_FAUST, FOR_TIDELOG
 
 ROOT = Path(__file__).parents[3]

@@ -2,7 +2,7 @@
 May use: the rest of `log`, `util`, the messages, and aiokafka, which `options.py` must not import.
 Start at: `log.py`.
 
-Only `client.py` may use aiokafka's private names.
+Only `patches/` may change aiokafka or use its private names.
 """
 
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity

@@ -47,10 +47,10 @@ from tidelog.log.adapter import (
     unknown_topic,
 )
 from tidelog.log.kafka.assignor import copies_in
-from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection, logger
 from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
-from tidelog.log.kafka.requests import (
+from tidelog.log.kafka.patches.client import BrokerClient
+from tidelog.log.kafka.patches.requests import (
     DescribeLogDirsRequest,
     IncrementalAlterConfigsRequest,
     StableOffsetsRequest,

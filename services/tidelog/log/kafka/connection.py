@@ -19,17 +19,10 @@ from aiokafka.errors import (
     TransactionalIdAuthorizationFailed,
 )
 
-from tidelog.log.kafka.client import (
-    BrokerClient,
-    Client,
-    KnownBrokers,
-    broker_client,
-    cancel_tasks,
-    last_refusal,
-    use_broker_client,
-)
-from tidelog.log.kafka.client_logs import limited_logs
 from tidelog.log.kafka.options import IDLE_MS, KAFKA_SCHEME, SESSION_SECONDS, Compression, KafkaSecurity
+from tidelog.log.kafka.patches.client import BrokerClient, KnownBrokers
+from tidelog.log.kafka.patches.client_logs import limited_logs
+from tidelog.log.kafka.patches.lifecycle import Client, broker_client, cancel_tasks, use_broker_client
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.sign_ins import SignIns
 from tidelog.log.kafka.throttling import Throttling
@@ -139,7 +132,7 @@ class Connection:
             return denied
         if isinstance(error, NoToken):
             return LogUnavailable(f"The token provider for {self.address} failed: {error.args[0]}.")
-        if answer := known_answer(error) or (None if client is None else last_refusal(client)):
+        if answer := known_answer(error) or (None if client is None else broker_client(client).last_refusal):
             return LogUnavailable(f"{self.address} refused requests while {action}. {answer}")
         reason, detail = "did not respond", ""
         if isinstance(error, KafkaConnectionError):  # its text only repeats the address
@@ -157,7 +150,7 @@ class Connection:
 
     def timeout_cause(self, client: Client) -> object:
         """What is known about why a client's append has timed out, or None."""
-        return last_refusal(client) or self.sign_ins.failure or self.throttling.cause
+        return broker_client(client).last_refusal or self.sign_ins.failure or self.throttling.cause
 
     def closed(self) -> LogUnavailable:
         """The error for using something after it was closed."""

@@ -8,10 +8,10 @@ from typing import TypeVar, cast
 
 from tidelog.log.epochs import EpochLog
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import Connection, stop
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication
+from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.kafka.producer import KafkaProducer
 from tidelog.log.kafka.reader import KafkaOffsets, KafkaReader
 from tidelog.log.kafka.transactions import find_open, with_producer

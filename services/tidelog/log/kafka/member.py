@@ -15,8 +15,9 @@ from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
-from tidelog.log.kafka.client import last_refusal, rejoin_group
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
+from tidelog.log.kafka.patches.consumer import rejoin_group
+from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
@@ -197,7 +198,7 @@ class KafkaMember(SignalledMember):
         accepted_at = time.monotonic()
         while True:
             await asyncio.sleep(_POLL_SECONDS)
-            if last_refusal(self._client) is None:
+            if broker_client(self._client).last_refusal is None:
                 accepted_at = time.monotonic()
             elif time.monotonic() - accepted_at > REQUEST_SECONDS:
                 action = f"joining the group {self._group!r}"

@@ -22,9 +22,9 @@ from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import GzipBatchBuilder, end_transactions
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
 from tidelog.log.kafka.options import Compression
+from tidelog.log.kafka.patches.producer import GzipBatchBuilder, end_transactions
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
 from tidelog.log.port import (

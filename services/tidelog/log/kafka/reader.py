@@ -14,9 +14,9 @@ from aiokafka.errors import ConsumerStoppedError, KafkaError, KafkaTimeoutError,
 from aiokafka.structs import ConsumerRecord
 
 from tidelog.log.adapter import not_opened_for, out_of_range
-from tidelog.log.kafka.client import broker_client, fetch_after_metadata, take_fetched
 from tidelog.log.kafka.connection import Connection, stop
-from tidelog.log.kafka.leaders import fetch_from_leaders
+from tidelog.log.kafka.patches.consumer import fetch_after_metadata, fetch_from_leaders, take_fetched
+from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import (
     Isolation,
     LogError,

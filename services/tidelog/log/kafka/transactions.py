@@ -15,9 +15,9 @@ from typing import Final
 
 from aiokafka.errors import KafkaError
 
-from tidelog.log.kafka.client import BrokerClient
+from tidelog.log.kafka.patches.client import BrokerClient
+from tidelog.log.kafka.patches.requests import DESCRIBE_PRODUCERS, DESCRIBE_TRANSACTIONS, LIST_TRANSACTIONS
 from tidelog.log.kafka.reader import KafkaOffsets
-from tidelog.log.kafka.requests import DESCRIBE_PRODUCERS, DESCRIBE_TRANSACTIONS, LIST_TRANSACTIONS
 from tidelog.log.port import Isolation, OpenTransaction, TopicPartition
 from tidelog.util.clock import gather
 

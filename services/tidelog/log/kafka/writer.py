@@ -13,8 +13,8 @@ from aiokafka.errors import InvalidProducerEpoch, KafkaError, ProducerFenced
 
 from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
+from tidelog.log.kafka.patches.producer import retrieve_errors
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
 from tidelog.log.port import (
     MAX_RECORD_BYTES,

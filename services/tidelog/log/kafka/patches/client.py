@@ -1,6 +1,4 @@
-"""What Tidelog changes in aiokafka's clients. No other module uses its private names.
-
-No supported version of aiokafka has a public interface for any of these changes.
+"""The network client that replaces aiokafka's own in each producer and consumer.
 
 A host that loses its power or its network sends no reset: its connections stay open, and nothing comes back.
 Kafka notices that within about ten seconds, elects other leaders, and no longer lists the broker. A client
@@ -29,16 +27,13 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from itertools import chain
 from math import inf
 from operator import itemgetter
 from typing import Any, Final, TypeAlias, cast
 
-from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection, CloseReason, OAuthAuthenticator
-from aiokafka.consumer.fetcher import FetchResult, PartitionRecords
+from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.errors import (
     ConcurrentTransactions,
     IncompatibleBrokerVersion,
@@ -47,19 +42,17 @@ from aiokafka.errors import (
     NodeNotReadyError,
     for_code,
 )
-from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.transaction import EndTxnRequest
-from aiokafka.structs import ConsumerRecord
 from aiokafka.structs import TopicPartition as KafkaPartition
 
-from tidelog.log.kafka.batch_format import gzip_batch, mend_header_names
-from tidelog.log.kafka.refusals import BrokerAnswer
-from tidelog.log.kafka.requests import OffsetForLeaderEpochRequest
-from tidelog.log.kafka.retries import (
+from tidelog.log.kafka.patches.batch_format import mend_header_names
+from tidelog.log.kafka.patches.connection import CheckedConnection
+from tidelog.log.kafka.patches.requests import OffsetForLeaderEpochRequest
+from tidelog.log.kafka.patches.retries import (
     ADD_PARTITIONS,
     INIT_PRODUCER_ID,
     PRODUCE,
@@ -67,6 +60,7 @@ from tidelog.log.kafka.retries import (
     error_code,
     replace_retriable_errors,
 )
+from tidelog.log.kafka.refusals import BrokerAnswer
 from tidelog.log.kafka.throttling import Throttling
 from tidelog.log.kafka.tokens import NoToken
 from tidelog.log.port import TopicPartition
@@ -74,7 +68,7 @@ from tidelog.log.traffic import SilenceTimeout, Traffic
 
 _UNREACHABLE_SECONDS: Final = 0.2
 _MARKER_SECONDS: Final = 0.001
-_CANCEL_SECONDS: Final = 1.0
+CANCEL_SECONDS: Final = 1.0
 _NEXT_BROKER_SECONDS: Final = 0.5
 _REFUSAL_SECONDS: Final = 3.0
 """How long a refusal is reported.
@@ -201,7 +195,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
                 mend_header_names(response)
             return response
         if request.API_KEY == PRODUCE:
-            request._timeout = _REPLICATION_MS  # noqa: SLF001 - aiokafka takes its request timeout
+            request._timeout = _REPLICATION_MS  # aiokafka takes its request timeout
         if (node_id, group) in self._long_fetches:
             group = ConnectionGroup.COORDINATION
         while True:
@@ -252,7 +246,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             task.cancel()
         closed = [connection.close(CloseReason.SHUTDOWN) for connection in self._conns.values()]
         if tasks or closed:
-            await asyncio.wait([*tasks, *closed], timeout=_CANCEL_SECONDS)
+            await asyncio.wait([*tasks, *closed], timeout=CANCEL_SECONDS)
 
     async def _check_epochs(
         self, epochs: dict[str, int], leader: int, request: FetchRequest, response: Response
@@ -333,7 +327,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         return response
 
     async def _note_refusal(self, request: Request, response: Response, code: int) -> None:
-        coordinator = request._coordinator_type if isinstance(request, FindCoordinatorRequest) else None  # noqa: SLF001 - there is no public name for it
+        coordinator = request._coordinator_type if isinstance(request, FindCoordinatorRequest) else None
         now = time.monotonic()
         _, began, *_ = self._refusals.get(request.API_KEY, (now, now))
         self._refusals[request.API_KEY] = now, began, code, coordinator
@@ -370,7 +364,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         self.force_metadata_update()
 
     async def _open(self, host: str, port: int, on_close: object = None) -> AIOKafkaConnection:
-        connection = _CheckedConnection(
+        connection = CheckedConnection(
             host,
             port,
             on_close=on_close,
@@ -450,7 +444,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             await asyncio.sleep(_WATCH_SECONDS)
             await self._is_in_use.wait()
             waiting: list[tuple[_Key, object]] = [*self._connecting.items()]
-            waiting += [(key, one._requests[0][2]) for key, one in self._conns.items() if one._requests]  # noqa: SLF001 - the future of the oldest request
+            # A connection waits for the future of its oldest request.
+            waiting += [(key, one._requests[0][2]) for key, one in self._conns.items() if one._requests]
             if not waiting:
                 self._is_in_use.clear()
             rounds = Counter({one: rounds[one] + 1 for one in waiting})
@@ -478,42 +473,6 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         connection.transferred = self.traffic.look(connection.transport, before)
         if before and connection.transferred > before:
             self.progress[key] = time.monotonic()
-
-
-class _CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
-    """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
-
-    transport: asyncio.BaseTransport
-    transferred = 0
-
-    def close(self, reason: CloseReason | None = None, exc: Exception | None = None) -> asyncio.Future[None]:
-        """Close without waiting for the broker to take unsent bytes, or to end TLS."""
-        if self._writer is not None:
-            self._writer.transport.abort()
-        closed: asyncio.Future[None] = super().close(reason, exc)
-        return closed
-
-    def authenticator_oauth(self) -> OAuthAuthenticator:
-        """The client's side of OAUTHBEARER."""
-        return _Authenticator(sasl_oauth_token_provider=self._sasl_oauth_token_provider)
-
-
-class _Authenticator(OAuthAuthenticator):  # type: ignore[misc] # aiokafka ships no types
-    async def step(self, payload: bytes | None) -> object:
-        if payload and b'"status"' in payload:  # RFC 7628, section 3.2.2
-            raise NoToken(f"the broker rejected its token with {payload.decode(errors='replace')}")
-        return await super().step(payload)
-
-
-class GzipBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
-    """Compresses at gzip's fastest level. aiokafka always takes the slowest."""
-
-    _compressed: bytearray | None = None
-
-    def _build(self) -> bytearray:
-        if self._compressed is None:
-            self._compressed = gzip_batch(super()._build())
-        return self._compressed
 
 
 async def _first_response(requests: Iterable[Callable[[], Coroutine[Any, Any, Response]]]) -> Response:
@@ -545,7 +504,7 @@ def _asked(request: FetchRequest) -> _Offsets:
 
 def _with_wait(request: FetchRequest, milliseconds: int) -> FetchRequest:
     changed = copy(request)
-    changed._max_wait_ms = milliseconds  # noqa: SLF001 - aiokafka's option is the same for all fetches
+    changed._max_wait_ms = milliseconds  # aiokafka's option is the same for all fetches
     return changed
 
 
@@ -553,149 +512,3 @@ def _is_concurrent(response: Response) -> bool:
     """Whether the request has to wait until the transaction before it has ended."""
     is_first = response.API_KEY in {INIT_PRODUCER_ID, ADD_PARTITIONS}
     return is_first and error_code(response) == ConcurrentTransactions.errno
-
-
-def _skip_empty_control_batches() -> None:
-    """Skip a transaction marker that compaction has emptied, as Kafka's own client does (KAFKA-7467).
-
-    aiokafka raises an error there, so the partition could never be read. This is the only change that also
-    applies to the application's own consumers, since aiokafka offers no way to change one alone.
-    """
-    contains_abort_marker = PartitionRecords._contains_abort_marker  # noqa: SLF001 - as said above
-
-    def replacement(records: PartitionRecords, batch: object) -> bool:
-        with suppress(KafkaError):
-            return bool(contains_abort_marker(records, batch))
-        return False
-
-    PartitionRecords._contains_abort_marker = replacement  # noqa: SLF001
-
-
-_skip_empty_control_batches()
-
-Client: TypeAlias = AIOKafkaProducer | AIOKafkaConsumer | BrokerClient
-
-
-def last_refusal(client: Client) -> BrokerAnswer | None:
-    """`BrokerClient.last_refusal` of any client that `use_broker_client` has changed."""
-    return broker_client(client).last_refusal
-
-
-def broker_client(client: Client) -> BrokerClient:
-    """The network client within a producer or consumer."""
-    if isinstance(client, BrokerClient):
-        return client
-    # Consumers have no public name for it.
-    inner: BrokerClient = client.client if isinstance(client, AIOKafkaProducer) else client._client  # noqa: SLF001
-    return inner
-
-
-def use_broker_client(client: Client) -> None:
-    """Make a new producer or consumer use `BrokerClient`. aiokafka has no parameter for that."""
-    if not isinstance(client, BrokerClient):
-        inner = broker_client(client)
-        inner.__class__ = BrokerClient
-        inner.add_own_state()
-
-
-def fetch_after_metadata(consumer: AIOKafkaConsumer) -> None:
-    """Make a consumer turn to a new leader at once, and not after its `consumer_timeout_ms`.
-
-    The same holds for a broker whose fetch has just ended. If two end within a turn of the event loop,
-    aiokafka takes the second one for still running.
-    """
-    fetcher = consumer._fetcher  # noqa: SLF001 - there is no public name for it
-
-    def wake(_: object) -> None:
-        fetcher._notify(fetcher._wait_consume_future)  # noqa: SLF001
-
-    class InFlight(set[object]):
-        def discard(self, broker: object) -> None:
-            super().discard(broker)
-            wake(broker)
-
-    fetcher._in_flight = InFlight(fetcher._in_flight)  # noqa: SLF001
-    broker_client(consumer).cluster.add_listener(wake)
-
-
-def take_fetched(
-    consumer: AIOKafkaConsumer, partition: KafkaPartition, max_records: int, max_bytes: int
-) -> tuple[list[ConsumerRecord], int]:
-    """Decode fetched records until one of the limits is reached. Returns them with their size.
-
-    aiokafka's `getmany` has no limit in bytes, and gzip can make a fetch a thousand times smaller.
-
-    Raises:
-        KafkaError: the fetch has failed. The consumer repeats it.
-    """
-    fetcher = consumer._fetcher  # noqa: SLF001 - there is no public name for it
-    fetched = fetcher._records  # noqa: SLF001
-    if partition not in fetched:
-        return [], 0
-    result, records, size = fetched[partition], [], 0
-    has_failed = not isinstance(result, FetchResult)
-    if not has_failed and result.check_assignment(partition):
-        for count, record in enumerate(result._partition_records, 1):  # noqa: SLF001
-            records.append(record)
-            size += record.serialized_key_size + record.serialized_value_size
-            for name, value in record.headers:
-                size += len(name) + len(value or b"")
-            if count == max_records or size >= max_bytes:
-                result._update_position()  # noqa: SLF001
-                return records, size
-        result._update_position()  # noqa: SLF001
-    del fetched[partition]
-    fetcher._notify(fetcher._wait_consume_future)  # noqa: SLF001 - starts the next fetch
-    if has_failed:
-        result.check_raise()
-    return records, size
-
-
-async def cancel_tasks(client: Client) -> None:
-    """Cancel the tasks of a client that did not stop, and close its connections.
-
-    Without it, aiokafka's tasks retry for as long as the process runs.
-    """
-    parts = [
-        part
-        for part in vars(client).values()
-        if isinstance(part, BrokerClient) or type(part).__module__.startswith("aiokafka.")
-    ]
-    tasks = [
-        task
-        for task in asyncio.all_tasks()
-        for frame in task.get_stack(limit=1)
-        if any(frame.f_locals.get("self") is part for part in parts)
-    ]
-    for task in tasks:
-        task.cancel()
-    if tasks:
-        await asyncio.wait(tasks, timeout=_CANCEL_SECONDS)
-    for part in parts:
-        if isinstance(part, BrokerClient):
-            await part.close()
-
-
-def rejoin_group(consumer: AIOKafkaConsumer) -> None:
-    """Start a rebalance. aiokafka's public way is a new subscription, which drops the assignment at once."""
-    consumer._coordinator.request_rejoin()  # noqa: SLF001
-
-
-def end_transactions(producer: AIOKafkaProducer) -> None:
-    """Let a started producer append without transactions, under the id and epoch of its transactional id."""
-    producer._txn_manager.transactional_id = None  # noqa: SLF001
-
-
-def retrieve_errors(producer: AIOKafkaProducer) -> None:
-    """Mark the errors of a closed producer as seen.
-
-    When a writer is fenced, aiokafka stores the error in futures that nobody awaits. asyncio would log each
-    one with a traceback.
-    """
-    manager, accumulator = producer._txn_manager, producer._message_accumulator  # noqa: SLF001 - as said above
-    futures: list[asyncio.Future[object] | None] = [manager.wait_for_transaction_end()]
-    for batch in chain(*accumulator._batches.values(), accumulator._pending_batches):  # noqa: SLF001
-        futures += batch.future, batch._drain_waiter  # noqa: SLF001
-    for future in futures:
-        if future is not None and future.done() and not future.cancelled():
-            future.exception()
