@@ -49,6 +49,11 @@ def plain() -> None:
     stand_hunter2()
 
 
+@app.chunk("chunk", size=3, wait=0.9, timeout=1, retry=Retry(2, delays=[3_600]))
+def chunk(number: list[int]) -> None:
+    stand_hunter2()
+
+
 @app.job("task", **short)
 async def task() -> None:
     async def child():
@@ -233,6 +238,16 @@ def test_an_encrypted_job_stores_no_plain_stack_and_fails_even_during_a_stop(sit
     assert "TimedOut" in str(site.ended(f"{queue}/{name}"))
     assert "stand_" not in str(site.json("history", f"{queue}/{name}"))
     assert "in stand_***" in "".join(supervisor.said)
+
+
+@pytest.mark.long
+def test_the_call_for_a_chunk_times_out_for_all_of_its_jobs(site, queue):
+    ids = [f"{queue}/{number}" for number in range(3)]
+    for job_id in ids:
+        site.enqueue("chunk", job_id, {"number": 1})
+    with supervise(site, queue):
+        wait_until(lambda: "in stand_***" in str(site.json("history", ids[1])))
+        assert [(job["state"], job["attempt"]) for job in map(site.job, ids)] == [("Scheduled", 1)] * 3
 
 
 @pytest.mark.long

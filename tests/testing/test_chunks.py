@@ -21,6 +21,7 @@ from tidelog import (
     JobContext,
     Retry,
     Settings,
+    Source,
     StrictContext,
     current_job,
 )
@@ -265,6 +266,33 @@ async def test_the_first_timeout_ends_the_call_and_no_job_counts_as_hanging(capl
         assert [h.job(each).state for each in ids] == ["Scheduled"] * 2
     assert caplog.text.count("will be retried. Error: TimedOut") == 2
     assert "does not stop" not in caplog.text
+
+
+async def test_giving_up_after_a_timeout_ends_only_the_slow_job():
+    app = App()
+
+    @app.chunk("work", size=4, wait=1, timeout=5)
+    async def work(number: list[int]) -> None:
+        try:
+            await asyncio.sleep(60 if 2 in number else 0)
+        except asyncio.CancelledError:
+            raise GiveUp from None
+
+    async with Harness(app) as h:
+        await add(h, work, range(4))
+        await h.run_until_idle()
+        assert [state for state, _, _ in ends(h)] == ["Succeeded", "Succeeded", "DeadLettered", "Succeeded"]
+
+
+@pytest.mark.parametrize(("ordered", "sizes"), [(False, [4]), (True, [2, 2])])
+async def test_a_source_fills_chunks_as_far_as_the_order_of_its_keys_allows(declare, ordered, sizes):
+    calls, source = [], Source("in", ordered=ordered)
+    app, _ = declare(lambda numbers: calls.append(len(numbers)) or numbers, source=source, sink="out")
+    async with Harness(app) as h:
+        for number in range(4):
+            await h.produce("in", number, key=str(number % 2))
+        await h.run_until_idle()
+        assert (calls, len(h.written("out"))) == (sizes, 4)
 
 
 async def test_steps_are_refused_and_follow_ups_belong_to_their_job():

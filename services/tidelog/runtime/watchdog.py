@@ -66,9 +66,8 @@ async def kill_if_stuck(
         if each not in stuck and not each.has_failed:
             outcomes.append(ReturnedOutcome(**row, lease=each.key.lease, next_due=Instant(each.due_time)))
             continue
-        own = "".join(
-            stacks.get(t.ident, "") for t in entries if isinstance(t, ThreadEntry) and t.key == each.key
-        )
+        key = each.served_by or each.key
+        own = "".join(stacks.get(t.ident, "") for t in entries if isinstance(t, ThreadEntry) and t.key == key)
         error = attempt_timed_out(each.timeout or 0, hangs=True)
         text = error + redacted(redact, "".join(f"\n{line}" for line in reversed(own.splitlines())), "")
         message = (
@@ -101,7 +100,7 @@ def _stuck(
     # The holder may belong to no handler. The worker then gets the time in which its jobs can still succeed.
     is_lost = not keys and any(isinstance(tick, float) and now > tick + lease_seconds for tick in entries)
     attempts = (each for each in entries if isinstance(each, AttemptEntry))
-    suspects = [each for each in attempts if each.key in keys or (is_lost and each.began_at)]
+    suspects = [each for each in attempts if {each.key, each.served_by} & keys or (is_lost and each.began_at)]
     are_overdue = (each.began_at and each.timeout and now > each.began_at + each.timeout for each in suspects)
     return suspects if all(are_overdue) else []
 

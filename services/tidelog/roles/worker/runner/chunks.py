@@ -145,6 +145,7 @@ class Chunks:
         self._close(chunk)
         first = next(iter(chunk.members))
         self._executor.idle(first.grant, is_idle=False)
+        self._executor.share_call(first, chunk.members)
         try:
             if inspect.iscoroutinefunction(first.definition.function):
                 chunk.task = self._executor.create_task(first.grant, self._loop, _await_handler(chunk))
@@ -205,7 +206,8 @@ def _end(chunk: _Chunk) -> None:
 
 def _error_for(run: HandlerRun, error: BaseException, others: int) -> BaseException:
     """An error of a shared call must not end a job, because another job may have caused it."""
-    if not others or run.stop or forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
+    is_decided = run.stop in (StopReason.CANCELLED, StopReason.LEASE_LOST)
+    if not others or is_decided or forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
         return error
     message = f"the call with {plural(others, 'other job')} raised {failure_text(error, run.redact).error}"
     retry = TryAgain(message, delay=run.grant.retry.delay_after(run.grant.charged) / SECOND)

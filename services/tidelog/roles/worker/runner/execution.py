@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -62,6 +62,9 @@ class HandlerExecutor:
 
     def idle(self, grant: Grant, *, is_idle: bool) -> None:
         """Tell a harness whether an attempt only waits for the other jobs of its chunk."""
+
+    def share_call(self, first: HandlerRun, members: Iterable[HandlerRun]) -> None:
+        """Tell a supervisor that the call which `first` is about to make serves all these attempts."""
 
     def now(self) -> Instant:
         """The current time."""

@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from functools import partial
@@ -35,12 +35,13 @@ _MAX_FRAMES: Final = 50
 _attempt: Final[ContextVar[LeaseKey | None]] = ContextVar("tidelog_attempt", default=None)
 
 
-class AttemptEntry(Struct, tag=True):
+class AttemptEntry(Struct, tag=True, weakref=True):
     """An attempt with a slot.
 
     Attributes:
         began_at: on the monotonic clock, which the processes of a host share. None until the handler begins.
         has_failed: whether it hangs, and the worker withholds its failure.
+        served_by: in a chunk, the attempt whose threads make the call.
     """
 
     key: LeaseKey
@@ -51,6 +52,7 @@ class AttemptEntry(Struct, tag=True):
     timeout: float | None
     is_encrypted: bool
     has_failed: bool = False
+    served_by: LeaseKey | None = None
 
 
 class ThreadEntry(Struct, tag=True):
@@ -76,6 +78,7 @@ class Scoreboard(HandlerExecutor):
         self._free: list[int] = []
         self._working: dict[int, LeaseKey | None] = {}
         self._tasks: WeakValueDictionary[LeaseKey, asyncio.Task[Any]] = WeakValueDictionary()
+        self._attempts: WeakValueDictionary[LeaseKey, AttemptEntry] = WeakValueDictionary()
         # The steps of all tasks go through these two methods, and so does `asyncio.to_thread`.
         loop: Any = asyncio.get_running_loop()
         soon, in_executor = loop.call_soon, loop.run_in_executor
@@ -118,7 +121,14 @@ class Scoreboard(HandlerExecutor):
 
     def begin(self, run: HandlerRun) -> Callable[[], str]:
         """Record that a handler is about to begin. Returns its `Began.on_hanging`."""
-        return partial(self._on_hanging, self.add(run, time.monotonic()), run.redact)
+        entry = self._attempts[run.key] = self.add(run, time.monotonic())
+        return partial(self._on_hanging, entry, run.redact)
+
+    def share_call(self, first: HandlerRun, members: Iterable[HandlerRun]) -> None:
+        for run in members:
+            if (entry := self._attempts.get(run.key)) is not None:
+                entry.served_by = first.key
+                self.put(run.key, entry)
 
     def tick(self) -> None:
         """Show that this event loop runs, until it ends."""
