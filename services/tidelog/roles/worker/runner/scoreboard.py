@@ -162,7 +162,8 @@ class Scoreboard(HandlerExecutor):
 
     def _on_hanging(self, entry: AttemptEntry, redact: Redact) -> str:
         entry.has_failed = True
-        self.put(key := entry.key, entry)
+        self.put(entry.key, entry)
+        key = entry.served_by or entry.key
         frames = [top for ident, top in sys._current_frames().items() if self._working.get(ident) == key]  # noqa: SLF001
         lines = [line for top in frames for line in format_stack(top, _MAX_FRAMES)]
         awaited: Any = None if frames or (task := self._tasks.get(key)) is None else task.get_coro()
