@@ -205,7 +205,7 @@ _JOB: Final = schema_of(Enqueue, _OURS)
 async def enqueue(
     request: Request, access: Access = permitted(Scope.ENQUEUE, queue_in_body=True)
 ) -> Response:
-    """Without a `job_id`, one is generated. An array of jobs is enqueued completely or not at all.
+    """Without a `job_id`, one is generated. An array is written to the log completely or not at all.
 
     The response to an array has a reply for each job, since some may exist already.
 
