@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from random import Random
 
@@ -14,7 +14,7 @@ from tests.roles.worker.simulation import Simulation, granting, id_of
 
 from tidelog.roles.worker.dispatch import Strict, Weighted
 from tidelog.roles.worker.driver_port import Answered, SendFailed
-from tidelog_events.commands import Claim
+from tidelog_events.commands import Claim, Report
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import Grant
 from tidelog_events.retry import RetryPolicy
@@ -123,6 +123,53 @@ def test_a_claim_without_a_reply_is_repeated_10_s_after_its_wait() -> None:
     sim.grant(lost, sim.job("b"))  # after all
     assert not sim.started
     assert sim.reported == [("q/b", "Returned")]
+
+
+def after_a_late_grant(payload_bytes: int) -> Simulation:
+    """A worker with one slot has claimed again, after it has waited 9 s for a job of a backlog."""
+    sim = Simulation(concurrency=1, wait_seconds=0)
+    claim, job = sim.claim(), sim.job("a", payload=b"1" * payload_bytes)
+    sim.advance(9)
+    sim.grant(claim, job, more_due=True)
+    sim.end(job)
+    return sim
+
+
+@pytest.mark.parametrize(("payload_bytes", "seconds"), [(200, 10), (200_000, 18)])
+def test_only_large_grants_that_come_late_delay_the_repeat_of_a_lost_claim(payload_bytes, seconds) -> None:
+    sim = after_a_late_grant(payload_bytes)
+    sim.advance(seconds - 0.1)
+    assert not sim.claims
+    sim.advance(0.1)
+    sim.grant(sim.claim(), job := sim.job("b", payload=b"1" * payload_bytes), more_due=True)
+    sim.end(job)
+    sim.advance(10)
+    assert sim.claims, "the last reply came at once"
+
+
+@pytest.mark.parametrize("seconds", [6, 9, 14])
+def test_claims_do_not_pile_up_before_an_engine_that_is_slow_with_large_jobs(seconds, monkeypatch) -> None:
+    """Reports and heartbeats would wait behind them until the leases have expired."""
+    sim, payload, numbers = Simulation(concurrency=200), b"1" * 50_000, itertools.count()
+    line, take = deque((sim.now, each.command) for each in sim.sent), sim.driver.take_commands
+
+    def send():
+        sent = take()
+        line.extend((sim.now, each.command) for each in sent)
+        return sent
+
+    monkeypatch.setattr(sim.driver, "take_commands", send)
+    while sim.now < 1_400:
+        sent_at, command = line.popleft()
+        assert sim.now - sent_at < 60
+        if isinstance(command, Report):
+            sim.confirm(command)
+        elif isinstance(command, Claim):
+            sim.advance(seconds * command.max_jobs / 100)
+            jobs = [sim.job(str(next(numbers)), payload=payload) for _ in range(command.max_jobs)]
+            sim.grant(command, *jobs, more_due=True)
+            sim.end(*sim.started)
+            sim.advance(0)
 
 
 @pytest.mark.parametrize("problem", ["not sent", "invalid"])

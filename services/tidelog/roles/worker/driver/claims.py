@@ -40,6 +40,8 @@ from tidelog_events.wire import encode
 _REPLY_SECONDS = 10.0
 """How late a reply may be before the claim is abandoned. This only covers lost replies, since engines
 announce a takeover. If it were short, a slow engine would get each claim twice."""
+_LARGE_BYTES = 100_000
+"""A reply of this size may be late because of its size, and not because of an outage."""
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
 _SHORT_POLL_SECONDS = 0.25
@@ -60,6 +62,7 @@ class _Queue:
     is_polled: bool = False
     claimed_at: float = -inf
     retry_at: float = -inf
+    reply_seconds: float = _REPLY_SECONDS
 
 
 @dataclass(slots=True)
@@ -152,6 +155,7 @@ class Claims:
         if reply.command_id is None or reply.command_id not in self._open:
             return None
         claim = self._open[reply.command_id]
+        self._adapt_patience(claim, reply, now)
         granted = min(claim.slots, len(reply.jobs))
         claim.slots -= granted
         if prefetched := min(claim.prefetch, len(reply.jobs) - granted):
@@ -160,7 +164,7 @@ class Claims:
         if not claim.is_abandoned:
             self._reserved -= granted
         if reply.more:
-            claim.reply_by = now + _REPLY_SECONDS
+            claim.reply_by = now + claim.queue.reply_seconds
             return claim.sent_at, prefetched
         self._close(reply.command_id, claim)
         if reply.needs_policies:
@@ -234,6 +238,21 @@ class Claims:
             queue.is_polled = False
         return [self._send(queue, 1, 0.0, now) for queue in polled]
 
+    def _adapt_patience(self, claim: _OpenClaim, reply: ClaimReply, now: float) -> None:
+        """Wait longer for the replies of a queue whose large grants come slowly.
+
+        Repeated claims would be granted too. They would make the engine or the network fall further behind,
+        until reports and heartbeats wait behind them for longer than a lease.
+        """
+        queue, seconds = claim.queue, min(2 * (now - claim.sent_at - claim.wait_seconds), self._lease_seconds)
+        if seconds <= _REPLY_SECONDS:
+            queue.reply_seconds = _REPLY_SECONDS
+        elif reply.more or sum(len(job.payload) for job in reply.jobs) >= _LARGE_BYTES:
+            queue.reply_seconds = seconds
+            for each in self._open.values():
+                if each.queue is queue:
+                    each.reply_by = max(each.reply_by, each.sent_at + each.wait_seconds + seconds)
+
     def _claim_backlog(self, free: int, now: float) -> Iterator[Outgoing]:
         # Claim from the backlog at least once between two claims from an idle queue. Otherwise idle queues
         # would take up all slots when replies are slow.
@@ -283,7 +302,7 @@ class Claims:
         self, queue: _Queue, slots: int, wait_seconds: float, now: float, prefetch: int = 0
     ) -> Outgoing:
         command_id = self._next_id()
-        reply_by = now + wait_seconds + _REPLY_SECONDS
+        reply_by = now + wait_seconds + queue.reply_seconds
         self._open[command_id] = _OpenClaim(queue, slots, wait_seconds, now, reply_by, prefetch)
         self._reserved += slots
         queue.open_claims += 1
