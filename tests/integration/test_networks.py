@@ -14,7 +14,7 @@ import pytest
 from tests.at_work import at_work
 from tests.providers.proxy import Proxy
 
-from tidelog import NewJob
+from tidelog import App, NewJob, StrictContext
 from tidelog.admin.doctor.engines import check_clocks
 from tidelog.admin.doctor.findings import CheckContext
 from tidelog.client.client import Client
@@ -25,6 +25,8 @@ from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
 from tidelog.roles.projector import Projector
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.worker import Worker
 from tidelog.util.together import meanwhile
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.position import ProjectionPosition
@@ -122,6 +124,34 @@ async def test_an_enqueue_of_several_chunks_finishes_at_2_mbit(near, proxy):
     ):
         await client.enqueue_many(jobs(96))
         assert len(await client.enqueue_many(jobs(1_300, 7_500))) == 1_300
+
+
+@on_linux
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("address", ["postgres"], indirect=True)
+async def test_many_large_steps_at_once_are_recorded_at_2_mbit(near, proxy):
+    topics, app = await new_topics(near, 1), App()
+
+    @app.job("work")
+    async def work(ctx: StrictContext) -> None:
+        await ctx.step("fetch", lambda: b64encode(os.urandom(37_500)).decode())
+
+    proxy.rate = TWO_MBIT
+    async with (
+        at_work(Engine(near, topics)),
+        Client.open(near, topics) as client,
+        await open_log(proxy.dsn) as far,
+        Client.open(far, topics) as own,
+    ):
+        await client.enqueue_many([work.job() for _ in range(200)])
+        reader, succeeded = await near.reader({TopicPartition(topics.transitions, 0): 0}), 0
+        options = {"registry": app.registry, "topics": topics, "settings": WorkerSettings(concurrency=100)}
+        worker = Worker(open_log=lambda: open_log(proxy.dsn), client=own, **options)
+        async with at_work(worker), asyncio.timeout(150):
+            while succeeded < 200:
+                records = await reader.read(max_records=1_000, timeout=1)
+                succeeded += sum(b'"type":"succeeded"' in record.value for record in records)
 
 
 @pytest.mark.long

@@ -125,6 +125,16 @@ def test_a_claim_without_a_reply_is_repeated_10_s_after_its_wait() -> None:
     assert sim.reported == [("q/b", "Returned")]
 
 
+def test_a_claim_that_was_given_up_is_remembered_between_the_parts_of_its_reply() -> None:
+    sim = Simulation(concurrency=2, lease_seconds=600)
+    late = sim.claim()
+    sim.advance(15)
+    sim.grant(late, sim.job("a"), more=True)
+    sim.advance(60)
+    sim.grant(late, sim.job("b"))
+    assert [job.job_id for job in sim.started] == ["q/b"]
+
+
 def after_a_late_grant(payload_bytes: int) -> Simulation:
     """A worker with one slot has claimed again, after it has waited 9 s for a job of a backlog."""
     sim = Simulation(concurrency=1, wait_seconds=0)

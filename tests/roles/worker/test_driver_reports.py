@@ -64,6 +64,18 @@ def test_large_outcomes_are_split_over_reports() -> None:
     assert len(sim.reported) == 20
 
 
+def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply() -> None:
+    """Each batch would repeat the large outputs of the last one, until heartbeats come too late."""
+    sim = Simulation()
+    sim.end(*sim.run("a"))
+    (first,) = sim.reports
+    sim.now += 12  # the pump takes no commands while it appends
+    sim.advance(1.9)
+    assert not sim.reports
+    sim.advance(0.1)
+    assert sim.reports == [first]
+
+
 def test_a_report_without_a_reply_is_repeated_unchanged() -> None:
     sim = Simulation()
     sim.end(*sim.run("a"))

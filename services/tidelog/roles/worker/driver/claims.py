@@ -164,7 +164,7 @@ class Claims:
         if not claim.is_abandoned:
             self._reserved -= granted
         if reply.more:
-            claim.reply_by = now + claim.queue.reply_seconds
+            claim.reply_by = max(claim.reply_by, now + claim.queue.reply_seconds)
             return claim.sent_at, prefetched
         self._close(reply.command_id, claim)
         if reply.needs_policies:

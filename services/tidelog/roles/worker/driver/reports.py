@@ -64,6 +64,7 @@ class Reports:
         self._waiting: dict[Partition, list[_Row]] = {}
         self._alone: list[_Row] = []
         self._sent: dict[CommandId, _SentReport] = {}
+        self._in_append: list[Outgoing] = []
 
     @property
     def is_empty(self) -> bool:
@@ -113,7 +114,15 @@ class Reports:
                 sent.repeat_seconds = min(2 * sent.repeat_seconds, _MAX_REPEAT_SECONDS)
                 sent.repeat_at = now + sent.repeat_seconds
                 outgoing.append(sent.outgoing)
+        self._in_append = outgoing
         return outgoing
+
+    def end_append(self, now: float) -> None:
+        """The append of the last batch has ended. With large outputs, it may have taken many seconds."""
+        for each in self._in_append:
+            if (sent := self._sent.get(each.command_id)) is not None:
+                sent.repeat_at = max(sent.repeat_at, now + _FIRST_REPEAT_SECONDS)
+        self._in_append = []
 
     def complete(self, reply: ReportReply) -> list[ReportedRow]:
         """Take a reply. Returns nothing for a repeated reply."""
@@ -155,6 +164,7 @@ class Reports:
         """A report could not be sent. It is repeated soon."""
         sent = self._sent.get(command_id)
         if sent is not None:
+            self._in_append = []
             sent.sent_count -= 1
             sent.repeat_at = now + _NOT_SENT_SECONDS
 

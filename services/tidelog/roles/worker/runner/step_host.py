@@ -44,6 +44,10 @@ if TYPE_CHECKING:  # it needs the extra `metrics`
 T = TypeVar("T")
 
 _REPLY_SECONDS: Final = 10.0
+_LONGEST_REPLY_SECONDS: Final = 60.0
+_SLOWEST_RATE: Final = 1_000
+"""The bytes per second that a slot may get if hundreds share a slow network or a busy engine. If large steps
+were repeated sooner, the repeats would take all of that rate, and no reply would ever come in time."""
 _RETRY_SECONDS: Final = 0.5
 _MAX_WARNED: Final = 10_000
 
@@ -207,12 +211,16 @@ class WorkerStepHost:
         self, commands: Sequence[StepCommand], what: str, feature: EngineFeature = STRICT_STEPS
     ) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
+        seconds = 0.0
+        for each in commands:  # a loop, because each function call here costs every step
+            seconds += len(each.value) / _SLOWEST_RATE if type(each) is RecordStep else 0
+        seconds = _REPLY_SECONDS if seconds < _REPLY_SECONDS else min(seconds, _LONGEST_REPLY_SECONDS)
         while True:
             with suppress(LogUnavailable, ReplyTimeout):
                 if len(commands) == 1:
-                    replies = [await self.client.execute(commands[0], timeout=_REPLY_SECONDS)]
+                    replies = [await self.client.execute(commands[0], timeout=seconds)]
                 else:
-                    replies = await self.client.execute_in_order(commands, _REPLY_SECONDS)
+                    replies = await self.client.execute_in_order(commands, seconds)
                 if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
                     return [self._checked(reply, what) for reply in replies]
             if self.stop_reason() not in (None, StopReason.CANCELLED):
