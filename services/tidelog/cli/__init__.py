@@ -5,6 +5,7 @@ Start at: `commands.py`, which lists the commands.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -21,9 +22,12 @@ def main() -> None:
     has_python_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if has_python_handler:
         signal.signal(signal.SIGINT, _exit_on_signal if is_process_1 else signal.SIG_DFL)
+    gc.disable()  # imports create many objects, and little garbage
     from tidelog.cli.commands import app
     from tidelog.cli.entry import owns_process
 
+    gc.freeze()  # so that later collections skip them, including those at the exit
+    gc.enable()
     if has_python_handler:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for stream in (sys.stdout, sys.stderr):
