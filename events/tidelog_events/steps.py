@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import lru_cache
 from typing import Annotated, Any, Final, Protocol, TypeAlias
 
 from msgspec import UNSET, UnsetType
@@ -182,6 +183,16 @@ def is_failure_record(name: str, kind: str) -> bool:
     )
 
 
+@lru_cache(maxsize=2_048)  # each replay asks several times for each failed try of a job
+def _origin(name: str, kind: StepKind) -> tuple[str, int | None]:
+    parts = None
+    if kind in CALL_TRIES:
+        parts = CALL_NAME.fullmatch(name)
+    elif is_failure_record(name, kind):
+        parts = FAILURE_NAME.fullmatch(name)
+    return (name, None) if parts is None else (parts["step"], int(parts["number"]))
+
+
 class StepValue(Message):
     """A recorded step, as a worker receives it. `child` is set if the step belongs to a call.
 
@@ -208,14 +219,7 @@ class StepValue(Message):
 
         The number is None unless this step records the start of a call, or a failure.
         """
-        if "#" not in self.name:
-            return self.name, None
-        parts = None
-        if self.kind in CALL_TRIES:
-            parts = CALL_NAME.fullmatch(self.name)
-        elif is_failure_record(self.name, self.kind):
-            parts = FAILURE_NAME.fullmatch(self.name)
-        return (self.name, None) if parts is None else (parts["step"], int(parts["number"]))
+        return _origin(self.name, self.kind) if "#" in self.name else (self.name, None)
 
 
 class StepRecord(StepValue):
