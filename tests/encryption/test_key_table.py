@@ -31,6 +31,11 @@ BACKUP = (*ROWS, *(f"--table=tidelog.{table}" for table in TABLES))
 
 
 @pytest.fixture
+def installed_schemas(request: pytest.FixtureRequest) -> list[str]:
+    return ["log", "tables"] if "settings" in request.fixturenames else []
+
+
+@pytest.fixture
 async def settings(postgres_dsn):
     settings = Settings(log=postgres_dsn, postgres=postgres_dsn, partitions=1)
     await initialise(settings)

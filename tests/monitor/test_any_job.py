@@ -36,6 +36,11 @@ from tidelog_projections.projection import Projection
 
 
 @pytest.fixture
+def installed_schemas(request: pytest.FixtureRequest) -> list[str]:
+    return ["tables"] if "projection" in request.fixturenames else []
+
+
+@pytest.fixture
 async def projection(postgres_dsn: str) -> AsyncIterator[Projection]:
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
         yield projection

@@ -6,12 +6,17 @@ from collections.abc import AsyncIterator
 from uuid import uuid4
 
 import pytest
-from tests.providers.postgres import create_database, drop_database
+from tests.providers.postgres import create_database, drop_database, template_with
 
 from tidelog.log.address import open_log
 from tidelog.log.port import Log
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.log.topics import Topics
+
+
+@pytest.fixture
+def installed_schemas(request: pytest.FixtureRequest) -> list[str]:
+    return ["log"] if "outbox_dsn" in request.fixturenames else []
 
 
 @pytest.fixture
@@ -28,7 +33,7 @@ async def log_address(request: pytest.FixtureRequest) -> AsyncIterator[str]:
         yield f"kafka://{request.getfixturevalue('kafka').address}"
         return
     server = request.getfixturevalue("postgres_server")
-    dsn = await create_database(server)
+    dsn = await create_database(server, await template_with(server, "log"))
     yield dsn
     await drop_database(server, dsn)
 

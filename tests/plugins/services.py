@@ -13,7 +13,13 @@ from tests.providers.kafka import GivenBroker, running_kafka, running_own_kafka
 from tests.providers.kafka_broker import Broker, JavaBroker
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.ports import free_ports
-from tests.providers.postgres import create_database, drop_database, running_postgres, server_folder
+from tests.providers.postgres import (
+    create_database,
+    drop_database,
+    running_postgres,
+    server_folder,
+    template_with,
+)
 
 _SHARED = pytest.StashKey[dict[str, str]]()
 
@@ -86,9 +92,15 @@ def own_postgres():
 
 
 @pytest.fixture
-def template_dsn() -> str | None:
-    """The database that `postgres_dsn` copies. A folder of tests may name one."""
-    return None
+def installed_schemas() -> list[str]:
+    """The schemas with which `postgres_dsn` begins. A file or a folder may name "log" and "tables"."""
+    return []
+
+
+@pytest.fixture
+async def template_dsn(postgres_server: str, installed_schemas: list[str]) -> str | None:
+    """The database that `postgres_dsn` copies. A folder of tests may name another one."""
+    return await template_with(postgres_server, *installed_schemas) if installed_schemas else None
 
 
 @pytest.fixture

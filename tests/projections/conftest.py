@@ -6,26 +6,16 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 from tests.projections.tables import Tables
-from tests.providers.postgres import create_database, drop_database
+from tests.providers.postgres import create_database, drop_database, template_with
 
 from tidelog_projections.projection import Projection
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def template(postgres_server: str) -> AsyncIterator[str]:
-    """A database with the schema, to copy."""
-    dsn = await create_database(postgres_server)
-    await (await Projection.connect(dsn, migrate=True)).close()
-    yield dsn
-    await drop_database(postgres_server, dsn)
-
-
 @pytest.fixture
-async def dsn(postgres_server: str, template: str) -> AsyncIterator[str]:
+async def dsn(postgres_server: str) -> AsyncIterator[str]:
     """The DSN of a database with the schema, dropped after the test. That of `postgres_dsn` is empty."""
-    dsn = await create_database(postgres_server, template)
+    dsn = await create_database(postgres_server, await template_with(postgres_server, "tables"))
     yield dsn
     await drop_database(postgres_server, dsn)
 

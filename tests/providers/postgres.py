@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import signal
@@ -16,11 +17,15 @@ from uuid import uuid4
 import asyncpg
 from tests.providers.programs import Missing
 
+from tidelog.log.address import open_log
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_projections.projection import Projection
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_POSTGRES"
-"""The DSN of a user who can create a database for each test, `docker` for a container, or `packaged`."""
+"""The DSN of a user who can create databases, `docker`, `packaged`, or the folder of a `pg_ctl`."""
 _IMAGE = "postgres:16-alpine"
+_TEMPLATES = {}
+"""The DSNs of the template databases, by server and schemas."""
 
 
 @contextmanager
@@ -33,8 +38,13 @@ def running_postgres() -> Iterator[str]:
     elif address == "packaged":
         with packaged_postgres() as dsn:
             yield dsn
+    elif address and "://" not in address:
+        with packaged_postgres(programs=Path(address)) as dsn:
+            yield dsn
     elif address:
         yield address
+        for key in [key for key in _TEMPLATES if key[0] == address]:
+            asyncio.run(drop_database(address, _TEMPLATES.pop(key)))
     else:
         with server_folder() as folder:
             server = EmbeddedPostgres.start_blocking(folder)
@@ -54,9 +64,12 @@ def packaged_programs() -> Path:
 
 
 @contextmanager
-def packaged_postgres(*settings: str) -> Iterator[str]:
-    """The DSN of a server as users have one: with JIT, and with the defaults for all but these settings."""
-    programs, user = packaged_programs(), "postgres" if os.geteuid() == 0 else None
+def packaged_postgres(*settings: str, programs: Path | None = None) -> Iterator[str]:
+    """The DSN of a server as users have one: with JIT, and with the defaults for all but these settings.
+
+    `programs` is a folder that replaces Debian's programs.
+    """
+    programs, user = programs or packaged_programs(), "nobody" if os.geteuid() == 0 else None
     with server_folder() as folder:
         if user:
             shutil.chown(folder, user)
@@ -94,7 +107,7 @@ def server_folder() -> Iterator[Path]:
 def _turn_off_fsync(data: Path) -> None:
     """Make it faster to create and drop databases. They need not survive a crash of the machine."""
     with (data / "postgresql.conf").open("a", encoding="utf-8") as settings:
-        settings.write("fsync = off\n")
+        settings.write("fsync = off\nfull_page_writes = off\n")
     postmaster = int((data / "postmaster.pid").read_text(encoding="utf-8").split()[0])
     os.kill(postmaster, signal.SIGHUP)  # reads the settings again
 
@@ -126,6 +139,18 @@ async def create_database(server: str, template: str | None = None) -> str:
     finally:
         await connection.close()
     return in_database(server, name)
+
+
+async def template_with(server: str, *schemas: str) -> str:
+    """The DSN of a database with the schemas "log" or "tables", to copy. Each process creates it once."""
+    if (key := (server, *schemas)) not in _TEMPLATES:
+        dsn = await create_database(server)
+        if "log" in schemas:
+            await (await open_log(dsn)).close()
+        if "tables" in schemas:
+            await (await Projection.connect(dsn, migrate=True)).close()
+        _TEMPLATES[key] = dsn
+    return _TEMPLATES[key]
 
 
 async def drop_database(server: str, dsn: str) -> None:

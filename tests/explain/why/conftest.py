@@ -10,6 +10,11 @@ from tests.explain.why.session import Session, session_of
 
 
 @pytest.fixture
+def installed_schemas(request: pytest.FixtureRequest) -> list[str]:
+    return ["tables"] if "session" in request.fixturenames else []
+
+
+@pytest.fixture
 def local(postgres_dsn: str) -> LocalInstallation:
     """Before `tidelog init`."""
     return LocalInstallation.in_memory(postgres_dsn)

@@ -13,7 +13,7 @@ import aiokafka
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient, RecordsToDelete
 from tests.log.memory import MemoryLog, MemoryStore
-from tests.providers.postgres import create_database, drop_database
+from tests.providers.postgres import create_database, drop_database, template_with
 from tests.simulation.conditions import Conditions
 from tests.simulation.network import Connection, Network
 
@@ -141,7 +141,7 @@ class PostgresCluster(Cluster):
         return await self._connect()
 
     async def _connect(self) -> PostgresLog:
-        self._dsn = self._dsn or await create_database(self._server)
+        self._dsn = self._dsn or await create_database(self._server, await template_with(self._server, "log"))
         log = await PostgresLog.open(self._dsn, clock=self._clock)
         self._logs.append(log)
         return log
