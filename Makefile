@@ -33,7 +33,7 @@ check: $(READY) ## Lint, formatting, types and the import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and try them
+lowest: $(READY) ## Install the lowest versions that pyproject.toml allows and try them, and run the main path on Postgres 14
 	@scripts/check-lowest $(VENV) .cache/lowest
 
 django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
@@ -49,9 +49,13 @@ compatible: $(READY) ## Run the tests of earlier releases against this tree; ARG
 PROCESSES := 3
 PYTEST = $(BIN)/python -m pytest --dist worksteal --one-broker
 
-test: $(READY) ## Run the tests without a server, and the main path on Postgres and Kafka; ARGS="--shuffle 1"
-	@$(PYTEST) -n $(PROCESSES) -m "not long and (main_path or not system)" $(ARGS)
+SEEDS := some
 
+test: $(READY) ## Run the tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
+	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and (main_path or not system)" $(ARGS)
+
+# These tests wait more than the others.
+test-system: PROCESSES := 4
 test-system: $(READY) ## Run the other tests with servers or a browser
 	@$(PYTEST) -n $(PROCESSES) -m "not long and system and not main_path" $(ARGS)
 
@@ -60,7 +64,7 @@ test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, 
 	@$(PYTEST) -n $(PROCESSES) -m long $(ARGS)
 
 test-all: ## Run all that CI runs, and also test-long, lowest and newest
-	@$(MAKE) -j1 check test test-system compatible test-long lowest newest
+	@$(MAKE) SEEDS=all -j1 check test test-system compatible test-long lowest newest
 
 programs: $(READY) ## Install the missing programs of the tests, with apt as root and with micromamba; ARGS="java mvn"
 	@$(BIN)/python -m tests.providers $(ARGS)

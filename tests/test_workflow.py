@@ -1,8 +1,11 @@
 """The workflow for GitHub is valid, and runs what `.ci/run` and `make test-all` run."""
 
+import os
 import re
+import subprocess
 from pathlib import Path
 
+import pytest
 from ruamel.yaml import YAML
 from tests.providers.packages import run
 
@@ -18,9 +21,8 @@ def test_it_has_all_targets_and_all_supported_pythons():
     jobs = YAML(typ="safe", pure=True).load(WORKFLOW)["jobs"]
     always, weekly = (jobs[name]["strategy"]["matrix"] for name in ("make", "weekly"))
     assert always["python"] == re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    assert {"programs", *always["target"]} == set(
-        re.findall(r"make ([\w-]+)", (ROOT / ".ci/run").read_text())
-    )
+    stages = re.findall(r"make((?: [a-z][a-z-]*)+)", (ROOT / ".ci/run").read_text())
+    assert {"programs", *always["target"]} == set(" ".join(stages).split())
     [everything] = re.findall(r"test-all:.*\n.* -j1 (.*)", (ROOT / "Makefile").read_text())
     assert always["target"] + weekly["target"] == everything.split()
 
@@ -36,3 +38,20 @@ def test_make_newest_selects_the_tests_of_make_test():
     assert (
         f'make_test={selection}\npytest -m "$make_test" "$@"' in (ROOT / "scripts/check-newest").read_text()
     )
+
+
+@pytest.mark.parametrize("failing", ["nothing", "test"])
+def test_ci_tries_all_seeds_times_each_stage_and_ends_with_the_summary(tmp_path, failing):
+    (make := tmp_path / "make").write_text(
+        f'#!/bin/sh\necho "summary of $*"\n[ "$1" != {failing} ] || exit 2\n'
+    )
+    make.chmod(0o700)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True, timeout=120)
+    assert "summary of test SEEDS=all\n" in done.stdout
+    stages = re.findall(r"Stage 'make ([a-z-]+).*: \d+ s of wall time, and \d+ s of CPU time", done.stdout)
+    if failing == "test":
+        assert (done.returncode, stages[-1]) == (2, "test")
+    else:
+        assert (done.returncode, stages) == (0, ["programs", "check", "test", "test-system"])
+        assert done.stdout.endswith("\nsummary of test-system\n")

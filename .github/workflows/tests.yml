@@ -41,7 +41,7 @@ jobs:
           init-shell: none
       - if: startsWith(matrix.target, 'test') || matrix.target == 'newest'
         run: make programs
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} SEEDS=all
         env:
           TIDELOG_TEST_POSTGRES: ${{ matrix.target == 'test' && 'packaged' || '' }}
 

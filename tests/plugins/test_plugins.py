@@ -192,3 +192,32 @@ async def test_a_stall_of_the_process_expires_no_timeout_but_a_wait_does():
         await asyncio.sleep(0.001)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.Event().wait(), 0.05)
+
+
+GENERATING = """
+import atexit, collections, pytest
+from hypothesis import given, settings, strategies
+
+runs = collections.Counter()
+atexit.register(lambda: print(sorted(runs.items())))
+
+@pytest.mark.parametrize("mode", ["a", "b"])
+@pytest.mark.parametrize("seed", range(10))
+def test_seeds(seed, mode):
+    runs[mode] += 1
+
+@pytest.mark.parametrize("mode", ["a", "b"])
+@settings(max_examples=50)
+@given(strategies.integers())
+def test_examples(mode, number):
+    runs["examples"] += 1
+
+def test_loop(seed_step):
+    runs["loop"] += len(range(20)[::seed_step])
+"""
+
+
+@pytest.mark.parametrize(("options", "fifths"), [((), 5), (("--seeds", "some"), 1)])
+def test_all_seeds_run_unless_a_run_asks_for_some(run, options, fifths):
+    expected = [("a", 2 * fifths), ("b", 2 * fifths), ("examples", 20 * fifths), ("loop", 4 * fifths)]
+    assert str(expected) in run(GENERATING, ["seeds"], *options)

@@ -70,12 +70,22 @@ def call():
         yield call
 
 
-def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(call):
-    results = {seed: call(simulate, plan_of(seed)) for seed in SEEDS}
+def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(call, seed_step):
+    seeds = SEEDS[::seed_step]
+    results = {seed: call(simulate, plan_of(seed)) for seed in seeds}
     coverage = Coverage()
     for seed, result in results.items():
         assert result.violation is None, f'Shrink it with: make simulate ARGS="--from {seed} --seeds 1"'
         coverage.add(result)
+
+    again = seeds[::-8]  # and after other runs than before
+    with other_process("2") as other:
+        digests = [other(simulate, plan_of(seed)).digest for seed in again]
+    assert digests == [results[seed].digest for seed in again]
+    assert len(set(digests)) == len(again)
+
+    if seeds != SEEDS:
+        return  # only all seeds together have this coverage
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
     assert sum(result.prefetched for result in results.values()) >= 20
     assert sum(result.from_copies for result in results.values()) >= 20
@@ -84,12 +94,6 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     assert len(coverage.missing - SAGA_FEATURES.keys() - set(SIZE_FEATURES)) <= 6, (
         "so few seeds may lack only some rare events, changes of state and faults"
     )
-
-    again = SEEDS[::-8]  # and after other runs than before
-    with other_process("2") as other:
-        digests = [other(simulate, plan_of(seed)).digest for seed in again]
-    assert digests == [results[seed].digest for seed in again]
-    assert len(set(digests)) == len(again)
 
 
 @pytest.mark.parametrize(

@@ -79,6 +79,8 @@ def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, s
     command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
     path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
     environment = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
+    # Hypothesis takes seconds to fill its caches, so the releases share them.
+    environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(folder.parent / "hypothesis")
     done = subprocess.run([*command, *options], cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode not in (0, 1, 5) or not outcomes.exists():  # 5: the options select no test
         return {"pytest": f"failed\n{done.stdout}{done.stderr}"}
