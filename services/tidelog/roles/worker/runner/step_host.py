@@ -217,10 +217,11 @@ class WorkerStepHost:
         seconds = _REPLY_SECONDS if seconds < _REPLY_SECONDS else min(seconds, _LONGEST_REPLY_SECONDS)
         while True:
             with suppress(LogUnavailable, ReplyTimeout):
-                if len(commands) == 1:
-                    replies = [await self.client.execute(commands[0], timeout=seconds)]
-                else:
-                    replies = await self.client.execute_in_order(commands, seconds)
+                match commands:
+                    case [command]:
+                        replies = [await self.client.execute(command, timeout=seconds)]
+                    case _:
+                        replies = await self.client.execute_in_order(commands, seconds)
                 if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
                     return [self._checked(reply, what) for reply in replies]
             if self.stop_reason() not in (None, StopReason.CANCELLED):
