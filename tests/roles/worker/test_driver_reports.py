@@ -12,7 +12,7 @@ from tests.roles.worker.simulation import PARTITIONS, WORKER, Simulation, id_of,
 
 from tidelog.roles.worker.dispatch import Strict
 from tidelog.roles.worker.driver.reports import Reports
-from tidelog.roles.worker.driver_port import SendFailed
+from tidelog.roles.worker.driver_port import Drain, SendFailed
 from tidelog.roles.worker.outcomes import max_size, succeeded
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.commands import CancelledOutcome, Failure, Report, ReturnedOutcome, Success, Unroutable
@@ -73,6 +73,17 @@ def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply() -> 
     sim.advance(1.9)
     assert not sim.reports
     sim.advance(0.1)
+    assert sim.reports == [first]
+
+
+def test_a_stopping_worker_repeats_a_report_right_after_a_slow_append() -> None:
+    sim = Simulation()
+    [job] = sim.run("a")
+    sim.step(Drain(0.5))
+    sim.end(job)
+    (first,) = sim.reports
+    sim.now += 5
+    sim.step()
     assert sim.reports == [first]
 
 

@@ -206,7 +206,8 @@ class Driver:
         half, the handlers of the other one run.
         """
         now = self._now
-        self._reports.end_append(now)
+        if self._drain_from == inf:  # a stopping worker has no time to spare
+            self._reports.end_append(now)
         if not self._takes_jobs:
             claims = self._claims.withdraw(now)
         elif self._suspects.chosen and self._suspects.stops_claims(now):
