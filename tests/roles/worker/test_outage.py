@@ -9,7 +9,9 @@ from collections.abc import Sequence
 import pytest
 from tests.roles.worker.installation import Installation
 
+from tidelog import StrictContext
 from tidelog.client.building.newjob import NewJob
+from tidelog.client.sending.sender import Sender
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
 from tidelog.roles.worker.pump import LogFactory
 from tidelog_events.transitions import Succeeded
@@ -72,6 +74,29 @@ async def test_a_stopping_worker_repeats_a_report_that_the_log_has_not_confirmed
         await has_run.wait()
     assert not plan
     await installation.until(job_id, Succeeded)
+
+
+async def test_many_large_steps_that_an_outage_has_lost_are_repeated_as_soon_as_a_small_one(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost, send = [], Sender.send
+
+    async def send_or_lose(sender, what, records, **options):
+        if "record_step" in what and len(lost) < 50:
+            return lost.append(records)
+        return await send(sender, what, records, **options)
+
+    async def work(ctx: StrictContext) -> None:
+        await ctx.step("fetch", lambda: "x" * 60_000)
+
+    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._REPLY_SECONDS", 1.0)
+    monkeypatch.setattr(Sender, "send", send_or_lose)
+    installation.job(work)
+    ids = await installation.client.enqueue_many([NewJob("work") for _ in range(50)])
+    async with installation.running_worker(concurrency=50), asyncio.timeout(10):
+        for job_id in ids:
+            await installation.until(job_id, Succeeded)
+    assert len(lost) == 50
 
 
 async def test_an_unavailable_log_only_delays_jobs(

@@ -108,6 +108,11 @@ class Channel(Protocol):
         """Whether it accepts no more commands."""
         ...
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether the network is slow. In an outage it is not, since nothing is transferred."""
+        ...
+
     async def request(self, request: Request) -> Mapping[CommandId, Reply]:
         """Send commands and return the replies that arrive in time."""
         ...
@@ -260,6 +265,11 @@ class Exchange:
     def is_closed(self) -> bool:
         """Whether it accepts no more commands."""
         return self._closed is not None
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a slow transfer is running, or has just ended."""
+        return self._link is not None and self._link.log.traffic.is_slow
 
     async def log(self) -> Log:
         """The log. Connects if necessary.

@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
@@ -44,10 +44,8 @@ if TYPE_CHECKING:  # it needs the extra `metrics`
 T = TypeVar("T")
 
 _REPLY_SECONDS: Final = 10.0
-_LONGEST_REPLY_SECONDS: Final = 60.0
-_SLOWEST_RATE: Final = 100_000
-"""A step waits for its reply as long as all unanswered steps would take at this many bytes per second. With
-earlier repeats on a slow network, the repeats would take all of its rate, and no reply would come in time."""
+_SLOW_REPLY_SECONDS: Final = 60.0
+"""On a slow network, earlier repeats of large steps would take all of its rate, and no reply would come."""
 _RETRY_SECONDS: Final = 0.5
 _MAX_WARNED: Final = 10_000
 
@@ -64,8 +62,6 @@ class WorkerStepHost:
         version: that of a strict handler; None for other handlers.
         takes_sets: whether the arguments of a job type may have a set.
     """
-
-    _bytes_in_flight: ClassVar[int] = 0  # of all steps of this process, since they share its network
 
     grant: Grant
     worker_id: WorkerId
@@ -213,27 +209,21 @@ class WorkerStepHost:
         self, commands: Sequence[StepCommand], what: str, feature: EngineFeature = STRICT_STEPS
     ) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
-        size = 0
-        for each in commands:  # a loop, because each function call here costs every step
-            size += len(each.value) if type(each) is RecordStep else 0
-        WorkerStepHost._bytes_in_flight += size
-        try:
-            while True:
-                seconds = WorkerStepHost._bytes_in_flight / _SLOWEST_RATE
-                seconds = _REPLY_SECONDS if seconds < _REPLY_SECONDS else min(seconds, _LONGEST_REPLY_SECONDS)
-                with suppress(LogUnavailable, ReplyTimeout):
-                    match commands:
-                        case [command]:
-                            replies = [await self.client.execute(command, timeout=seconds)]
-                        case _:
-                            replies = await self.client.execute_in_order(commands, seconds)
-                    if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
-                        return [self._checked(reply, what) for reply in replies]
-                if self.stop_reason() not in (None, StopReason.CANCELLED):
-                    raise self._cancellation()
-                await asyncio.sleep(_RETRY_SECONDS)
-        finally:
-            WorkerStepHost._bytes_in_flight -= size
+        while True:
+            seconds = _SLOW_REPLY_SECONDS if self.client.channel.is_slow else _REPLY_SECONDS
+            try:
+                match commands:
+                    case [command]:
+                        replies = [await self.client.execute(command, timeout=seconds)]
+                    case _:
+                        replies = await self.client.execute_in_order(commands, seconds)
+                if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
+                    return [self._checked(reply, what) for reply in replies]
+            except (LogUnavailable, ReplyTimeout):
+                pass
+            if self.stop_reason() not in (None, StopReason.CANCELLED):
+                raise self._cancellation()
+            await asyncio.sleep(_RETRY_SECONDS)
 
     async def _has_old_engine(self, feature: EngineFeature) -> bool:
         """Whether the engine is too old. It may have taken over during the attempt."""
