@@ -157,6 +157,17 @@ def test_only_large_grants_that_come_late_delay_the_repeat_of_a_lost_claim(paylo
     assert sim.claims, "the last reply came at once"
 
 
+def test_after_an_outage_has_delayed_a_large_grant_a_lost_claim_is_repeated_within_20_s() -> None:
+    sim = Simulation(concurrency=1, wait_seconds=0, lease_seconds=600)
+    delayed = sim.claim()
+    sim.advance(35)
+    sim.grant(delayed, sim.job("a", payload=b"1" * 200_000), more_due=True)
+    sim.end(*sim.started)
+    assert not sim.claims, "a lost claim has the slot"
+    sim.advance(20)
+    assert sim.claims
+
+
 @pytest.mark.parametrize("seconds", [6, 9, 14])
 def test_claims_do_not_pile_up_before_an_engine_that_is_slow_with_large_jobs(seconds, monkeypatch) -> None:
     """Reports and heartbeats would wait behind them until the leases have expired."""

@@ -33,7 +33,7 @@ from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, CommandId, Partition, QueueName, WorkerId, partition_of
 from tidelog_events.instants import from_seconds
-from tidelog_events.replies import ClaimReply
+from tidelog_events.replies import ClaimReply, Grant
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.wire import encode
 
@@ -41,7 +41,10 @@ _REPLY_SECONDS = 10.0
 """How late a reply may be before the claim is abandoned. This only covers lost replies, since engines
 announce a takeover. If it were short, a slow engine would get each claim twice."""
 _LARGE_BYTES = 100_000
-"""A reply of this size may be late because of its size, and not because of an outage."""
+"""A reply of this size may be late because of its size."""
+_SLOW_REPLY_SECONDS = 20.0
+"""The longest wait after a large reply that came late. An outage may have delayed that reply, and have lost
+the next claim, whose slots stay idle meanwhile."""
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
 _SHORT_POLL_SECONDS = 0.25
@@ -244,14 +247,14 @@ class Claims:
         Repeated claims would be granted too. They would make the engine or the network fall further behind,
         until reports and heartbeats wait behind them for longer than a lease.
         """
-        queue, seconds = claim.queue, min(2 * (now - claim.sent_at - claim.wait_seconds), self._lease_seconds)
+        queue, seconds = claim.queue, 2 * (now - claim.sent_at - claim.wait_seconds)
         if seconds <= _REPLY_SECONDS:
             queue.reply_seconds = _REPLY_SECONDS
-        elif reply.more or sum(len(job.payload) for job in reply.jobs) >= _LARGE_BYTES:
-            queue.reply_seconds = seconds
-            for each in self._open.values():
-                if each.queue is queue:
-                    each.reply_by = max(each.reply_by, each.sent_at + each.wait_seconds + seconds)
+        elif reply.more or sum(map(_size_of, reply.jobs)) >= _LARGE_BYTES:
+            queue.reply_seconds = min(seconds, _SLOW_REPLY_SECONDS)
+            for each in self._open.values():  # later claims were behind this one, so their wait begins anew
+                if each.queue is queue and each.sent_at >= claim.sent_at:
+                    each.reply_by = max(each.reply_by, now + queue.reply_seconds)
 
     def _claim_backlog(self, free: int, now: float) -> Iterator[Outgoing]:
         # Claim from the backlog at least once between two claims from an idle queue. Otherwise idle queues
@@ -340,3 +343,7 @@ class Claims:
         claim.queue.open_claims -= 1
         if claim.wait_seconds:
             claim.queue.is_polled = False
+
+
+def _size_of(job: Grant) -> int:
+    return len(job.payload) + sum(len(step.value) for step in job.steps or ())
