@@ -64,10 +64,14 @@ def test_large_outcomes_are_split_over_reports() -> None:
     assert len(sim.reported) == 20
 
 
-def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply() -> None:
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply(is_stopping) -> None:
     """Each batch would repeat the large outputs of the last one, until heartbeats come too late."""
     sim = Simulation()
-    sim.end(*sim.run("a"))
+    jobs = sim.run("a")
+    if is_stopping:
+        sim.step(Drain(25))
+    sim.end(*jobs)
     (first,) = sim.reports
     sim.now += 12  # the pump takes no commands while it appends
     sim.advance(1.9)
@@ -76,7 +80,7 @@ def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply() -> 
     assert sim.reports == [first]
 
 
-def test_a_stopping_worker_repeats_a_report_right_after_a_slow_append() -> None:
+def test_after_its_grace_time_a_worker_repeats_a_report_right_after_a_slow_append() -> None:
     sim = Simulation()
     [job] = sim.run("a")
     sim.step(Drain(0.5))

@@ -206,7 +206,7 @@ class Driver:
         half, the handlers of the other one run.
         """
         now = self._now
-        if self._drain_from == inf:  # a stopping worker has no time to spare
+        if now < self._grace_ends:  # after that, a stopping worker has no time to spare
             self._reports.end_append(now)
         if not self._takes_jobs:
             claims = self._claims.withdraw(now)
