@@ -246,7 +246,8 @@ class StrictContext(JobContext[StateT_co]):
     async def gather(self, *branches: _Branch[Any], limit: int | None = None) -> tuple[Any, ...]:
         """Run branches side by side, and return their results in the order of the arguments.
 
-        If a branch raises, the running ones finish, no further one starts, and the first exception is raised.
+        If a branch raises, those that `limit` still holds back never start. The others finish, and the first
+        exception is raised.
 
         Args:
             branches: coroutines that await only this context: steps, waits, calls and further branches.
