@@ -1,5 +1,6 @@
 # Everything that a developer does, by name. `make` alone lists it.
-# PYTHON=… names the interpreter that the virtualenv is made from; the default is the first of 3.11 to 3.14 on the PATH.
+# PYTHON=… names the interpreter that the virtualenv is made from. The default is the first of 3.11 to 3.14 on the PATH,
+# or the system's build of that version if the first one was built without optimizations.
 
 .DEFAULT_GOAL := help
 .PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release

@@ -37,6 +37,23 @@ def test_without_rocksdict_workers_are_imported_and_an_engine_names_its_pythons(
     assert SUPPORTED in line
 
 
+def choice_among(pythons, folder, **settings):
+    """What `make venv` says if the PATH has only these Pythons, each with a change to the real one."""
+    for name, change in pythons.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(
+            f"#!{sys.executable}\nimport ensurepip, sys, sysconfig, venv\n{change}\n"
+            f"exec(sys.argv[-1]) if '-c' in sys.argv else sys.exit('chose {name}')"
+        )
+        (folder / name).chmod(0o700)
+    (folder / "rm").symlink_to(shutil.which("rm"))
+    settings["PATH"] = f"{folder}:{folder}/system"
+    [line] = run(
+        shutil.which("bash"), ROOT / "scripts/make-venv", cwd=folder, env=settings
+    ).stderr.splitlines()
+    return line
+
+
 @pytest.mark.parametrize("has_supported", [True, False])
 def test_make_passes_over_pythons_that_do_not_work(tmp_path, has_supported):
     pythons = {
@@ -44,13 +61,21 @@ def test_make_passes_over_pythons_that_do_not_work(tmp_path, has_supported):
         "python3.13": "sys.modules['ensurepip'] = None",
         "python3.11": f"sys.version_info = (3, {11 if has_supported else 10}, 0)",
     }
-    for name, change in pythons.items():
-        (tmp_path / name).write_text(
-            f"#!{sys.executable}\nimport ensurepip, sys, venv\n{change}\n"
-            f"exec(sys.argv[-1]) if '-c' in sys.argv else sys.exit('chose {name}')"
-        )
-        (tmp_path / name).chmod(0o700)
-    (tmp_path / "rm").symlink_to(shutil.which("rm"))
-    done = run(shutil.which("bash"), ROOT / "scripts/make-venv", cwd=tmp_path, env={"PATH": str(tmp_path)})
-    [line] = done.stderr.splitlines()
-    assert ("chose python3.11" if has_supported else f"install {SUPPORTED}") in line
+    assert ("chose python3.11" if has_supported else f"install {SUPPORTED}") in choice_among(
+        pythons, tmp_path
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "system", "named", "chosen"),
+    [
+        ("", "python3.12", "", "system/python3.12"),
+        ("", "python3.11", "", "python3"),
+        ("", "python3.12", "python3", "python3"),
+        ("--enable-optimizations", "python3.12", "", "python3"),
+    ],
+)
+def test_make_prefers_the_systems_build_to_a_slow_one(tmp_path, options, system, named, chosen):
+    first = f"sysconfig.get_config_vars()['CONFIG_ARGS'] = {options!r}; sys.version_info = (3, 12, 0)"
+    pythons = {"python3": first, f"system/{system}": ""}
+    assert choice_among(pythons, tmp_path, PYTHON=named) == f"chose {chosen}"
