@@ -99,6 +99,29 @@ async def test_many_large_steps_that_an_outage_has_lost_are_repeated_as_soon_as_
     assert len(lost) == 50
 
 
+async def test_a_step_is_recorded_although_each_reply_takes_longer_than_the_usual_wait(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = Sender.send
+
+    async def send_later(sender, what, records):
+        await asyncio.sleep(0.3)
+        await send(sender, what, records, timeout=5)
+
+    async def work(ctx: StrictContext) -> None:
+        await ctx.step("fetch", lambda: "x")
+
+    async def delay(sender, what, records, **_):
+        delayed.create_task(send_later(sender, what, records))
+
+    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._REPLY_SECONDS", 0.1)
+    installation.job(work)
+    job_id = await installation.client.enqueue("work")
+    monkeypatch.setattr(Sender, "send", delay)
+    async with asyncio.TaskGroup() as delayed, installation.running_worker():
+        await installation.until(job_id, Succeeded)
+
+
 async def test_an_unavailable_log_only_delays_jobs(
     installation: Installation, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -58,7 +58,7 @@ class ClientBase:
         self.codec = dispatcher.codec
         """Encrypts and stores the values that it sends, and decodes those that it reads."""
         self.cipher, self.large_values = self.codec.cipher, self.codec.large
-        self.channel = dispatcher.channel
+        self.command_channel = dispatcher.channel
         """The port through which it sends."""
         self.execute_in_order = dispatcher.execute_in_order
         """Sends the records of a worker's attempt together."""

@@ -39,6 +39,8 @@ _IDLE_READS: Final = 3
 fetched replies to other clients, and resuming costs about as much as one such read."""
 _RESUME_TIMEOUT: Final = 1.0
 _CLOSE_TIMEOUT: Final = 5.0
+_LATE_SECONDS: Final = 15.0
+"""How long engines count as slow after a late reply. It outlasts the try of a step that is under way."""
 _MAX_WATCHES: Final = 1_000
 """Further callers share a poll of Postgres, which is cheaper than a command for each."""
 _WATCH_PAUSES: Final = (2.0, 30.0)
@@ -110,7 +112,7 @@ class Channel(Protocol):
 
     @property
     def is_slow(self) -> bool:
-        """Whether the network is slow. In an outage it is not, since nothing is transferred."""
+        """Whether the network or an engine is slow. In an outage neither is, since nothing arrives."""
         ...
 
     async def request(self, request: Request) -> Mapping[CommandId, Reply]:
@@ -254,6 +256,7 @@ class Exchange:
         self._is_reading = asyncio.Event()
         self._closed: str | None = None
         self._unanswered_since = LAST_INSTANT
+        self._late_until = -inf
         self._has_warned_of_clock = False
 
     @property
@@ -268,8 +271,8 @@ class Exchange:
 
     @property
     def is_slow(self) -> bool:
-        """Whether a slow transfer is running, or has just ended."""
-        return self._link is not None and self._link.log.traffic.is_slow
+        """Whether a late reply or a slow transfer has recently been seen."""
+        return time.monotonic() < self._late_until or bool(self._link and self._link.log.traffic.is_slow)
 
     async def log(self) -> Log:
         """The log. Connects if necessary.
@@ -438,9 +441,10 @@ class Exchange:
             return
         known = self.written.get(reply.partition, reply.sequence)
         self.written[reply.partition] = max(known, reply.sequence)
-        # Without a call, the reply is late or a duplicate.
         if reply.command_id is not None and (call := self._calls.pop(reply.command_id, None)) is not None:
             call.resolve(reply.command_id, reply)
+        else:  # it came after its call had timed out or had repeated the command
+            self._late_until = time.monotonic() + _LATE_SECONDS
 
     def _reading_ended(self, reading: asyncio.Task[None]) -> None:
         """If replies can no longer be read, fail all calls now instead of letting them time out."""

@@ -247,7 +247,7 @@ class Claims:
         Repeated claims would be granted too. They would make the engine or the network fall further behind,
         until reports and heartbeats wait behind them for longer than a lease.
         """
-        queue, seconds = claim.queue, 2 * (now - claim.sent_at - claim.wait_seconds)
+        queue, seconds = claim.queue, min(2 * (now - claim.sent_at - claim.wait_seconds), self._lease_seconds)
         if seconds <= _REPLY_SECONDS:
             queue.reply_seconds = _REPLY_SECONDS
         elif reply.more or sum(map(_size_of, reply.jobs)) >= _LARGE_BYTES:

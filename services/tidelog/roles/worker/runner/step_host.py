@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 _REPLY_SECONDS: Final = 10.0
 _SLOW_REPLY_SECONDS: Final = 60.0
-"""On a slow network, earlier repeats of large steps would take all of its rate, and no reply would come."""
+"""Earlier repeats would make a slow network or engine fall further behind, until no reply is in time."""
 _RETRY_SECONDS: Final = 0.5
 _MAX_WARNED: Final = 10_000
 
@@ -210,7 +210,7 @@ class WorkerStepHost:
     ) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
         while True:
-            seconds = _SLOW_REPLY_SECONDS if self.client.channel.is_slow else _REPLY_SECONDS
+            seconds = _SLOW_REPLY_SECONDS if self.client.command_channel.is_slow else _REPLY_SECONDS
             try:
                 match commands:
                     case [command]:
