@@ -72,7 +72,8 @@ def test_make_passes_over_pythons_that_do_not_work(tmp_path, has_supported):
         ("", "python3.12", "", "system/python3.12"),
         ("", "python3.11", "", "python3"),
         ("", "python3.12", "python3", "python3"),
-        ("--enable-optimizations", "python3.12", "", "python3"),
+        ("'--enable-optimizations'", "python3.12", "", "python3"),
+        ("'--enable-shared' '--prefix=/usr'", "python3.12", "", "python3"),
     ],
 )
 def test_make_prefers_the_systems_build_to_a_slow_one(tmp_path, options, system, named, chosen):

@@ -40,7 +40,7 @@ fetched replies to other clients, and resuming costs about as much as one such r
 _RESUME_TIMEOUT: Final = 1.0
 _CLOSE_TIMEOUT: Final = 5.0
 _LATE_SECONDS: Final = 15.0
-"""How long engines count as slow after a late reply. It outlasts the try of a step that is under way."""
+"""How long engines count as slow after a late reply. It outlasts the first try of a step."""
 _MAX_WATCHES: Final = 1_000
 """Further callers share a poll of Postgres, which is cheaper than a command for each."""
 _WATCH_PAUSES: Final = (2.0, 30.0)
@@ -443,7 +443,7 @@ class Exchange:
         self.written[reply.partition] = max(known, reply.sequence)
         if reply.command_id is not None and (call := self._calls.pop(reply.command_id, None)) is not None:
             call.resolve(reply.command_id, reply)
-        else:  # it came after its call had timed out or had repeated the command
+        else:  # its call has ended, or has repeated the command
             self._late_until = time.monotonic() + _LATE_SECONDS
 
     def _reading_ended(self, reading: asyncio.Task[None]) -> None:
