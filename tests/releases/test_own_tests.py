@@ -66,7 +66,7 @@ def test_a_module_in_a_string_follows_its_move(tmp_path, earlier, current):
 
 
 FILES = {
-    "helpers.py": "LIMIT = 1\nUNUSED = 1\ndef limit(): return LIMIT",
+    "helpers.py": "import os\nLIMIT = 1\nUNUSED = 1\ndef limit(): return os and LIMIT",
     "shop/conftest.py": """
 @pytest.fixture
 def card(): return 2
@@ -99,6 +99,7 @@ def functions_in(folder, old="", new=""):
     [
         ("UNUSED = 1", "UNUSED = 0", False),
         ("return 6", "return 0", False),
+        ("def test_other", "import os\ndef test_other", False),
         ("assert", "assert not", True),
         ("[5]", "['5']", True),
         ("LIMIT = 1", "LIMIT = 0", True),

@@ -88,22 +88,23 @@ def _statements(folder: Path, file: Path) -> dict[str, list[_Statement]]:
 
 def _fingerprint(folder: Path, scopes: list[Path], test: str) -> str | None:
     """`scopes` are the test's file and its `conftest.py` files, where any word may name a fixture."""
-    digest, seen = hashlib.sha256(), set()
+    definitions, seen = set(), set()
     pending = [*((scope, _ON_IMPORT) for scope in scopes), (scopes[0], test)]
     while pending:
         file, name = pending.pop()
         if (file, name) in seen:
             continue
         seen.add((file, name))
-        for statement in _statements(folder, file).get(name, ()):
+        statements = _statements(folder, file).get(name, ())
+        definitions.add(tuple(statement.text for statement in statements if statement.text))
+        for statement in statements:
             if statement.reads_files:
                 return None
-            digest.update(statement.text.encode())
             pending += statement.imported
             for scope in dict.fromkeys((file, *scopes)) if statement.words else ():
                 defined = _statements(folder, scope)
                 pending += ((scope, word) for word in statement.words if word in defined)
-    return digest.hexdigest()
+    return hashlib.sha256(repr(sorted(filter(None, definitions))).encode()).hexdigest()
 
 
 def fingerprints(folder: Path, files: list[str]) -> dict[str, str]:
