@@ -399,6 +399,33 @@ def test_the_threads_that_store_values_leave_no_open_files_under_gevent(tmp_path
     subprocess.run([sys.executable, "-c", UNDER_GEVENT], cwd=tmp_path, env=variables, check=True)
 
 
+EXIT_UNDER_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+
+import asyncio, atexit
+from unittest.mock import Mock
+
+def end_slowly(main, run=asyncio.run):
+    run(main)
+    monkey.get_original("time", "sleep")(0.2)
+    ended.append(main)
+
+ended, asyncio.run = [], end_slowly
+atexit.register(lambda: print(len(ended)))  # before the import, so that it runs last
+
+from tidelog import outbox
+outbox.enqueue(Mock(["execute"]), "any")  # its imports would outlast the thread
+outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000})
+"""
+
+
+def test_under_gevent_the_exit_waits_for_the_thread_that_has_stored_a_value(tmp_path):
+    """Python may crash if it finalizes meanwhile."""
+    command, variables = [sys.executable, "-c", EXIT_UNDER_GEVENT], {"TIDELOG_LARGE_VALUES": str(tmp_path)}
+    assert subprocess.check_output(command, cwd=tmp_path, env=variables) == b"1\n"
+
+
 S3_SERVER = """
 import socket, sys
 from moto.server import ThreadedMotoServer

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from queue import SimpleQueue
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 Work: TypeAlias = Callable[[], None]
+
+_EXIT_SECONDS: Final = 2.0
+_under_gevent: Final[dict[threading.Lock, int]] = {}
+"""The lock that each native thread holds until it ends, and the id of its process."""
 
 
 def is_running(loop: asyncio.AbstractEventLoop) -> bool:
@@ -42,6 +49,7 @@ def start_native_thread(run: Callable[[], object], name: str) -> None:
         )
     if (gevent := patching_gevent()) is not None:
         gevent.get_hub()  # two threads that both create their first hub deadlock in gevent's imports
+        running = gevent.monkey.get_original("_thread", "allocate_lock")()
 
         def run_and_close_hub() -> None:
             try:
@@ -49,10 +57,23 @@ def start_native_thread(run: Callable[[], object], name: str) -> None:
             finally:
                 if (hub := sys.modules["gevent._hub_local"].get_hub_if_exists()) is not None:
                     hub.destroy(destroy_loop=True)  # or its file descriptors would stay open
+                del _under_gevent[running]
+                running.release()
 
+        running.acquire()
+        _under_gevent[running] = os.getpid()
         gevent.monkey.get_original("_thread", "start_new_thread")(run_and_close_hub, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()
+
+
+@atexit.register
+def _wait_for_threads_under_gevent() -> None:
+    """Python may crash if it finalizes while a thread with greenlets ends. A hung one must not block it."""
+    deadline = time.monotonic() + _EXIT_SECONDS
+    for running, pid in _under_gevent.copy().items():
+        if pid == os.getpid():
+            running.acquire(timeout=max(0.0, deadline - time.monotonic()))
 
 
 def patching_gevent() -> Any:
