@@ -553,19 +553,10 @@ def installed(folder):
 def site(own_postgres):
     with own_postgres() as folder:
         installation = installed(folder).having(monitor_access=f"{folder}/monitor.toml")
-        queues = ",".join(
-            [*(name for name, case in CASES.items() if case.has_worker), *PRESSES, *OTHER_QUEUES]
-        )
-        options = (
-            "--queues",
-            queues,
-            "--concurrency",
-            "60",
-            "--quarantine-after",
-            "0",
-            "--grace-seconds",
-            "0",
-        )
+        queues = [*(name for name, case in CASES.items() if case.has_worker), *PRESSES, *OTHER_QUEUES]
+        slots = 2 * len(queues)  # with fewer free slots than queues, a worker polls all the time
+        options = [f"--queues={','.join(queues)}", f"--concurrency={slots}"]
+        options += ["--quarantine-after=0", "--grace-seconds=0"]
         with installation.start("up", "shop:app", *options) as process:
             yield Site(installation, process.expect("Dashboard: ").split()[1].partition("/sign-in")[0])
 
