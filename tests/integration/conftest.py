@@ -11,11 +11,10 @@ from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def site(
     kafka: Broker | GivenBroker, postgres_server: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    """The installation. It runs until the end of the session."""
     with running_site(kafka.address, postgres_server, tmp_path_factory.mktemp("site")) as site:
         yield site
 

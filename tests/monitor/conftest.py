@@ -70,7 +70,7 @@ class Site:
             yield browser
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def site(own_postgres) -> Iterator[Site]:
     """The installation, shared by all tests. Each uses its own queues and keys."""
     with own_postgres() as folder:

@@ -1,10 +1,25 @@
-"""Makes the collection cheaper, which each process of pytest-xdist repeats for all files."""
+"""Treats folders as packages, and makes the collection cheaper, which each process of xdist repeats."""
 
 from __future__ import annotations
 
 import gc
+from pathlib import Path
 
 import pytest
+
+
+class _Folder(pytest.Package):
+    """Without an `__init__.py`, pytest would keep a fixture with the scope "package" until the run ends.
+
+    Its idle installation would then take CPU time from all later tests.
+    """
+
+    def setup(self) -> None:
+        """There is no file to import."""
+
+
+def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector:
+    return _Folder.from_parent(parent, path=path)
 
 
 @pytest.hookimpl(wrapper=True)

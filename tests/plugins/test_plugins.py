@@ -177,6 +177,26 @@ def test_no_test_sees_the_settings_of_the_developer_or_of_an_earlier_test(run):
     assert "= 2 passed in" in run(ISOLATION, ["isolation"], TIDELOG_LOG="embedded:real")
 
 
+FOLDER_FIXTURE = """
+import pathlib, pytest
+
+@pytest.fixture(scope="package")
+def installation():
+    pathlib.Path("running").touch(exist_ok=False)
+    yield
+    pathlib.Path("running").unlink()
+    pathlib.Path("stopped").touch(exist_ok=False)
+"""
+
+
+def test_the_fixture_of_a_folder_is_shared_by_its_files_and_ends_with_them(run, tmp_path):
+    (tmp_path / "cli").mkdir()
+    (tmp_path / "cli/conftest.py").write_text(FOLDER_FIXTURE)
+    for name in "ab":
+        (tmp_path / f"cli/test_{name}.py").write_text("def test_it(installation): ...")
+    assert "3 passed in" in run("import os\ndef test_it(): assert os.path.exists('stopped')", ["collection"])
+
+
 def test_a_seed_changes_the_order_of_files_but_not_within_them(run, tmp_path):
     for name in "abcde":
         (tmp_path / f"test_{name}.py").write_text("def test_1(): pass\ndef test_2(): pass")
