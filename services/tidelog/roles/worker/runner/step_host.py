@@ -220,7 +220,7 @@ class WorkerStepHost:
                 if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
                     return [self._checked(reply, what) for reply in replies]
             except (LogUnavailable, ReplyTimeout):
-                pass
+                pass  # `suppress` would cost three function calls for each step
             if self.stop_reason() not in (None, StopReason.CANCELLED):
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
