@@ -76,6 +76,7 @@ def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, s
     outcomes = exchange / "outcomes.json"
     command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--exchange={exchange}"]
     command += ["--continue-on-collection-errors", "--tb=short", "-W", "ignore::DeprecationWarning"]
+    command += ["-W", "ignore:It looks like `register_random` was passed"]  # as in pyproject.toml
     command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
     path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
     environment = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
