@@ -52,13 +52,13 @@ PYTEST = $(BIN)/python -m pytest --dist worksteal --one-broker
 
 SEEDS := some
 
-test: $(READY) ## Run the tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
-	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and (main_path or not system)" $(ARGS)
+test: $(READY) ## Run the quick tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
+	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and not slow and (main_path or not system)" $(ARGS)
 
 # These tests wait more than the others.
 test-system: PROCESSES := 4
-test-system: $(READY) ## Run the other tests with servers or a browser
-	@$(PYTEST) -n $(PROCESSES) -m "not long and system and not main_path" $(ARGS)
+test-system: $(READY) ## Run the other tests with servers or a browser, and the slow ones
+	@$(PYTEST) -n $(PROCESSES) -m "not long and (slow or system and not main_path)" $(ARGS)
 
 test-long: PROCESSES := 2
 test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, most guides

@@ -316,6 +316,7 @@ class Mine(Theirs):
     assert names_in(source).used == {"_a", "_b", "_c", "_d", "_e", "_f", "_g", "_h_i", "_j"}
 
 
+@pytest.mark.slow
 def test_each_private_name_has_a_bound_or_a_test_and_each_tested_name_is_still_used():
     sources = {module: file.read_text(encoding="utf-8") for module, file in SOURCES.items()}
     modules = {module: names_in(source) for module, source in sources.items()}

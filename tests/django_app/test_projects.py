@@ -232,6 +232,7 @@ def test_check_compares_the_arguments_of_tasks_with_their_parameters(tmp_path):
     assert "2 findings in 6 waiting jobs" in printed
 
 
+@pytest.mark.slow
 def test_pytest_django_on_sqlite_needs_no_server(tmp_path):
     project = Project.shop(tmp_path)
     project.variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # the others take seconds to import

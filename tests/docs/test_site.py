@@ -97,6 +97,7 @@ def test_the_search_splits_words_at_punctuation() -> None:
     assert {"DLQ", "DoNotRetry", "on_cancel", "0.7.0"} <= set(words)
 
 
+@pytest.mark.slow
 def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
     """The build fails if a page is missing in the navigation or a link is broken."""
     done = subprocess.run(

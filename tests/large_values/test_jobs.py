@@ -113,6 +113,7 @@ async def test_every_way_to_enqueue_takes_a_large_payload(app, monkeypatch):
         assert len([harness.assert_output(each.job_id, BIG) for each in harness.jobs()]) == 12
 
 
+@pytest.mark.slow
 async def test_many_middle_sized_values_end_no_job(app):
     @app.job("steps")
     async def steps(ctx: StrictContext) -> int:
@@ -140,6 +141,7 @@ async def test_many_middle_sized_values_end_no_job(app):
 
 
 @pytest.mark.parametrize("context", [JobContext, StrictContext])
+@pytest.mark.slow
 async def test_memory_does_not_grow_with_the_steps_that_a_replay_skips(app, context):
     @app.job("pages")
     async def pages(ctx: context) -> int:

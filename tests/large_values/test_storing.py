@@ -93,6 +93,7 @@ async def test_by_default_even_a_long_outage_repeats_no_finished_work(app, slots
 
 @pytest.mark.parametrize("kind", ["output", "plain output", "step", "lenient step", "follow-up", "child"])
 @pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.slow
 async def test_a_store_that_keeps_failing_leaves_half_of_the_slots_to_other_jobs(encryption, kind, slots):
     app = App(Settings(large_values="postgres", large_values_return_after=30), encryption=encryption)
     big, runs = "x" * 100_000, Counter()

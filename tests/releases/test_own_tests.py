@@ -100,6 +100,8 @@ def functions_in(folder, old="", new=""):
         ("UNUSED = 1", "UNUSED = 0", False),
         ("return 6", "return 0", False),
         ("def test_other", "import os\ndef test_other", False),
+        ("def test_pay", "@pytest.mark.slow\ndef test_pay", False),
+        ("def test_pay", "@pytest.mark.xfail\ndef test_pay", True),
         ("assert", "assert not", True),
         ("[5]", "['5']", True),
         ("LIMIT = 1", "LIMIT = 0", True),

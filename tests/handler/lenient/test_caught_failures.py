@@ -414,6 +414,7 @@ def bad_rows():
         (bad_rows, 1, lambda e: e.error_count(), "error.errors()"),
     ],
 )
+@pytest.mark.slow
 async def test_the_record_of_a_large_exception_always_fits(fail, times, read, part, encryption) -> None:
     seen = []
 

@@ -30,6 +30,7 @@ def newsletter(shop, width, message="refused"):
     [(300, "refused", False), (1_000, "refused", False), (300, "x" * 3_000, False), (990, "refused", True)],
     ids=["300", "1000", "long errors", "encrypted"],
 )
+@pytest.mark.slow
 async def test_a_wide_gather_outlasts_an_outage(new_shop, caplog, width, message, is_encrypted):
     caplog.set_level("ERROR", "tidelog")
     shop = new_shop(encryption=Encryption(Keys({"a": bytes(32)})) if is_encrypted else None)
@@ -42,6 +43,7 @@ async def test_a_wide_gather_outlasts_an_outage(new_shop, caplog, width, message
     assert (job.state, job.terminal_cause, sorted(shop.effects)) == ("Succeeded", None, [*range(width)])
 
 
+@pytest.mark.slow
 async def test_a_step_gets_all_its_tries_and_then_its_last_error(shop, caplog):
     caplog.set_level("ERROR", "tidelog")
 
@@ -66,6 +68,7 @@ async def test_earlier_tries_stay_for_operators_while_there_is_room(shop):
     assert [step.name for step in await shop.h.steps(JOB)] == ["failed#1:a", "retry#1:a", "failed#2:a"]
 
 
+@pytest.mark.slow
 async def test_a_step_may_snooze_within_a_race_for_as_long_as_it_takes(shop):
     async def ask() -> None:
         shop.effects.append("ask")

@@ -628,6 +628,7 @@ async def test_a_point_of_no_return_keeps_the_earlier_failed_children(a):
     assert [a.h.job(f"partners/{key}").state for key in ("early", "late")] == ["DeadLettered", "Cancelled"]
 
 
+@pytest.mark.slow
 async def test_a_job_without_room_to_wait_still_cancels_its_failed_children(a):
     async def body(ctx):
         await ctx.on_cancel("mails", a.act.job("-mails"))
@@ -725,6 +726,7 @@ async def test_no_name_of_a_signal_keeps_an_undo_from_running(a, name):
 
 
 @pytest.mark.parametrize("filling", ["places", "bytes", "undos"])
+@pytest.mark.slow
 async def test_a_full_job_still_undoes_however_often_that_fails(a, filling):
     async def body(ctx):
         await a.book(ctx)

@@ -21,6 +21,8 @@ _READS_FILES = re.compile(
     r"__file__|rootpath|rootdir|\b(tests|bench|scripts)(\.\w|/| import)|[\"'](docs|deploy)[/\"']"
 )
 _REGISTERS_NOTHING = re.compile(r"(pytest\.fixture|dataclass|(async)?contextmanager|cache)\b(?!.*autouse)")
+_SLOW = "@pytest.mark.slow"
+"""It only decides which stage of `.ci/run` runs a test."""
 _ON_IMPORT, _EVERYTHING = "<on import>", "*"
 
 
@@ -80,7 +82,7 @@ def _statements(folder: Path, file: Path) -> dict[str, list[_Statement]]:
                 found[_ON_IMPORT if name in ("*", "annotations", "pytestmark") else name].append(statement)
         elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
             first = min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
-            text = "\n".join(lines[first - 1 : node.end_lineno])
+            text = "\n".join(line for line in lines[first - 1 : node.end_lineno] if line != _SLOW)
             words = tuple(dict.fromkeys(re.findall(r"\w+", text)))
             found[_defined_name(node)].append(_Statement(text, words, (), bool(_READS_FILES.search(text))))
     return {**found, _EVERYTHING: [statement for each in found.values() for statement in each]}
