@@ -55,7 +55,7 @@ SEEDS := some
 test: $(READY) ## Run the quick tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
 	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and not slow and (main_path or not system)" $(ARGS)
 
-# These tests wait more than the others.
+# Most of these tests wait more than the others.
 test-system: PROCESSES := 4
 test-system: $(READY) ## Run the other tests with servers or a browser, and the slow ones
 	@$(PYTEST) -n $(PROCESSES) -m "not long and (slow or system and not main_path)" $(ARGS)

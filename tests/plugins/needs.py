@@ -1,8 +1,8 @@
 """Derives from a test's fixtures what it needs, and so which command runs it.
 
 A test with a fixture of `tests.plugins.services`, directly or through others, gets the marker `system`.
-`make test` leaves these out, unless they are marked as `main_path`. If the machine lacks what a test needs,
-the test is skipped and counted at the end. In CI it fails.
+`make test` leaves these out, unless they are marked as `main_path`. It also leaves out `slow` tests.
+If the machine lacks what a test needs, the test is skipped and counted at the end. In CI it fails.
 """
 
 from __future__ import annotations
