@@ -34,6 +34,17 @@ from tidelog.core.changelog import InputPositions, position_change, restore, tak
 from tidelog_events.codec import decode_transition, encode_transition
 from tidelog_events.instants import LAST_INSTANT, to_datetime
 
+PROGRAM = """\
+import runpy, sys
+from tidelog.roles.worker import runner
+
+if not hasattr(runner, "__path__"):  # the helpers of this tree import two modules by their later paths
+    from tidelog.roles.worker import step_host
+
+    sys.modules |= {f"{runner.__name__}.runner": runner, f"{runner.__name__}.step_host": step_host}
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+
 
 def new_world(seed, **options):
     return World(generate(random.Random(f"release {seed}"), None), replay=False, **options)  # noqa: S311
@@ -73,7 +84,7 @@ def half_done(request, tmp_path):
     commit = request.param.json("release.json")["commit"]
     extract(commit, source := tmp_path / "source", without=("tests", "docs"))
     path = os.pathsep.join(map(str, [source / "services", source / "events", source / "projections", ROOT]))
-    command = [sys.executable, "-P", __file__, file := tmp_path / "jobs.json"]
+    command = [sys.executable, "-P", "-c", PROGRAM, __file__, file := tmp_path / "jobs.json"]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True)
     written = json.loads(file.read_text())
     assert Path(written["code"]).is_relative_to(source)
