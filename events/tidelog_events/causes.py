@@ -175,3 +175,17 @@ def is_unstored_success(cause: str | None) -> bool:
 def is_call_failure(cause: str | None) -> bool:
     """Whether an error or a terminal cause is a `CallFailed` that the handler did not catch."""
     return exception_class(cause or "") == "tidelog.CallFailed"
+
+
+_NO_RESULT: Final = " gets no result from "
+
+
+def lost_call(name: str, child_id: str, reason: str) -> str:
+    """Why a worker dead-letters a job whose call can get no result. It is the message of an `InvalidStep`."""
+    return f"The call {name!r}{_NO_RESULT}{child_id}: {reason.rstrip('.')}."
+
+
+def quotes_child(cause: str | None) -> bool:
+    """Whether an error or a terminal cause quotes the id and the error of a job that was called."""
+    text = cause or ""
+    return is_call_failure(text) or (text.startswith("tidelog.InvalidStep: The call ") and _NO_RESULT in text)

@@ -98,9 +98,14 @@ def states_of_calls(site: Site, job_id: str) -> list[str]:
     return [each["state"] for each in reason(site, job_id, "awaiting_calls")["details"]["calls"]]
 
 
-def follow(site: Site, advice: dict) -> list[str]:
-    """Run all commands in a reason, and return those that change something."""
+def follow(site: Site, advice: dict, *, without: str | None = None) -> list[str]:
+    """Run all commands in a reason, and return those that change something.
+
+    `without` is an alternative, which the reason must offer.
+    """
     commands = re.findall(r"`tidelog ([^`]*)`", advice["sentence"])
+    if without:
+        commands.remove(without)
     for command in commands:
         assert site.installation.run(*shlex.split(command)).exit_code == 0
     return [command for command in commands if not command.startswith(("why", "job"))]
@@ -147,8 +152,9 @@ def test_the_advice_for_a_child_whose_signal_timed_out_repairs_its_caller(site: 
     site.installation.enqueue("calls", "front/asks", {"children": {"asked": {"does": "time out"}}})
     reason(site, "front/asks", "ended")
     (site.installation.folder / "patient").touch()
-    advice = reason(site, "vault/asked", "ended")
-    assert follow(site, advice) == ["requeue vault/asked --from-step go", "requeue front/asks"]
+    advice = reason(site, "vault/asked", "ended", "catches the timeout: `tidelog requeue front/asks`.")
+    repairs = follow(site, advice, without="requeue front/asks")
+    assert repairs == ["requeue vault/asked --from-step go", "requeue front/asks"]
     assert site.installation.run("signal-job", "vault/asked", "go").exit_code == 0
     succeeds(site, "front/asks")
 
@@ -170,7 +176,8 @@ def test_no_repair_is_promised_for_a_failure_that_the_caller_has_caught(site: Si
     assert site.installation.run("purge", "vault/voucher").exit_code == 0
     (site.installation.folder / "fixed-voucher").touch()
     advice = reason(site, "front/pays", "ended", "(vault/voucher, not found)")
-    assert follow(site, advice) == ["requeue front/pays"]
+    assert "If all its earlier work was undone, start over" in advice["sentence"]
+    assert follow(site, advice, without="rerun front/pays") == ["requeue front/pays"]
     succeeds(site, "front/pays")
 
 
@@ -253,6 +260,21 @@ def test_a_caller_shows_no_more_of_its_children_than_the_user_may_see(site: Site
     assert "gold" not in seen
     may_view = not scopes.startswith("view:")
     assert ("vault/" in before, "vault/" in seen, "printer on fire" in seen) == (may_view,) * 3
+
+
+@pytest.mark.parametrize("scopes", ["view:front sensitive:front", "view:front"])
+def test_a_call_without_a_result_names_no_child_that_the_user_may_not_see(site: Site, scopes: str) -> None:
+    tag = str(len(scopes))
+    job = f"front/loses-{tag}"
+    site.installation.enqueue("leaf", f"vault/taken-{tag}", {"does": "nothing"})
+    site.installation.enqueue("calls", job, {"children": {f"taken-{tag}": {"does": "nothing"}}})
+    reason(site, job, "ended", f"gets no result from vault/taken-{tag}")
+    paths = [f"/api/v1/jobs/{job}{end}" for end in ("", "/steps", "/history", "/why", "/timeline")]
+    paths += [f"/jobs/{job}", f"/jobs/{job}/why", "/jobs?queue=front", "/api/v1/jobs?queue=front"]
+    with site.api(f"loses-{tag}", scopes) as api:
+        seen = {path: api.get(path).raise_for_status().text for path in paths}
+    assert "tidelog.InvalidStep" in seen[paths[0]]
+    assert [path for path, text in seen.items() if "vault/" in text] == []
 
 
 def test_nothing_shows_the_due_time_of_a_caller_or_complains_about_its_steps(site: Site) -> None:

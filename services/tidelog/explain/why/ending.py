@@ -126,6 +126,7 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     repair = suggest("requeue", calls.topmost or job.job_id)
     above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
     advice, requeue = "", repairs.requeue()
+    catch = is_signal_timeout(job.terminal_cause) and "go on with a handler that catches the timeout"
     if repairs.cleaned_up_after:
         advice = f"{traceback_hint(diagnostics, job)}{above} {requeue.obstacle}"
     elif calls.children and is_call_failure(job.terminal_cause):
@@ -139,12 +140,10 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     elif above and job.state is JobState.QUARANTINED:
         advice = f"{above} Deploy a worker that can run it, then run {repair}."
     elif above:
-        advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
+        aim = catch or "run them and this call again"
+        advice = f"{traceback_hint(diagnostics, job)}{above} To {aim}: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
-        aim = "go forward after a fix" if repairs.undos.pending else "run it again"
-        aim = (
-            "go on with a handler that catches the timeout" if is_signal_timeout(job.terminal_cause) else aim
-        )
+        aim = catch or ("go forward after a fix" if repairs.undos.pending else "run it again")
         alone = " Its caller may have gone on, done the work in another way, or undone it." * bool(job.caller)
         advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
     elif job.state is JobState.QUARANTINED:

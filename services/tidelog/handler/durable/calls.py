@@ -10,6 +10,7 @@ from tidelog.handler.durable.step_records import StepRecords
 from tidelog.values.typed.hints import value_type
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
 from tidelog_events.calls import CallFailure, Child
+from tidelog_events.causes import lost_call
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepValue, TryName, WaitKind, last_try
@@ -75,7 +76,5 @@ class CallTries:
         failure, child_id = decode(CallFailure, end.value), end.child.job_id
         if failure.lost:  # an `except` would take it for a child that has done nothing
             cause = failure.cause or "the steps of this job have no room for its output"
-            self._owner.refuse(
-                f"The call {self._name!r} gets no result from {child_id}: {cause.rstrip('.')}."
-            )
+            self._owner.refuse(lost_call(self._name, child_id, cause))
         return CallFailed(self._name, child_id, failure.state, failure.cause)
