@@ -177,15 +177,20 @@ def is_call_failure(cause: str | None) -> bool:
     return exception_class(cause or "") == "tidelog.CallFailed"
 
 
-_NO_RESULT: Final = " gets no result from "
+_LOST_CALL: Final = re.compile(r"(tidelog\.InvalidStep: The call .*? gets no result from )([^/]*)")
 
 
 def lost_call(name: str, child_id: str, reason: str) -> str:
     """Why a worker dead-letters a job whose call can get no result. It is the message of an `InvalidStep`."""
-    return f"The call {name!r}{_NO_RESULT}{child_id}: {reason.rstrip('.')}."
+    return f"The call {name!r} gets no result from {child_id}: {reason.rstrip('.')}."
 
 
-def quotes_child(cause: str | None) -> bool:
-    """Whether an error or a terminal cause quotes the id and the error of a job that was called."""
-    text = cause or ""
-    return is_call_failure(text) or (text.startswith("tidelog.InvalidStep: The call ") and _NO_RESULT in text)
+def split_lost_call(error: str) -> tuple[str, str] | None:
+    """The words before the child's id and the child's queue, if `lost_call` has written the error."""
+    return (found[1], found[2]) if (found := _LOST_CALL.match(error)) else None
+
+
+def quotes_child(traceback: str | None) -> bool:
+    """Whether any exception in a traceback quotes the id and the error of a job that was called."""
+    lines = (line.lstrip(" |") for line in (traceback or "").split("\n"))  # exception groups are indented
+    return any(is_call_failure(line) or split_lost_call(line) for line in lines)

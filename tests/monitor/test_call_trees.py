@@ -55,6 +55,14 @@ async def falls_back(ctx: JobContext) -> str:
         return await ctx.call("voucher", leaf.job("fail"), key="voucher")
 
 
+@app.job("gives-up", queue="front")
+async def gives_up(ctx: JobContext) -> None:
+    try:
+        await ctx.call("courier", leaf.job("fail"))
+    except CallFailed as error:
+        raise GiveUp("no courier") from error
+
+
 @app.job("misspells", queue="front")
 async def misspells(ctx: JobContext) -> None:
     await ctx.call("typo", "laef", queue="vault", key="typo")
@@ -109,6 +117,17 @@ def follow(site: Site, advice: dict, *, without: str | None = None) -> list[str]
     for command in commands:
         assert site.installation.run(*shlex.split(command)).exit_code == 0
     return [command for command in commands if not command.startswith(("why", "job"))]
+
+
+def places_of(job_id: str) -> list[str]:
+    paths = [f"/api/v1/jobs/{job_id}{end}" for end in ("", "/steps", "/history", "/why", "/timeline")]
+    return [*paths, f"/jobs/{job_id}", f"/jobs/{job_id}/why", "/jobs?queue=front", "/api/v1/jobs?queue=front"]
+
+
+def naming_a_child(site: Site, job_id: str, scopes: str) -> list[str]:
+    """The places where a user sees the id of a job in the queue `vault`."""
+    with site.api(f"{job_id.partition('/')[2]}-{len(scopes)}", scopes) as api:
+        return [path for path in places_of(job_id) if "vault/" in api.get(path).raise_for_status().text]
 
 
 def succeeds(site: Site, job_id: str) -> None:
@@ -240,8 +259,7 @@ def test_a_line_of_children_is_no_cycle(site: Site) -> None:
 def test_a_caller_shows_no_more_of_its_children_than_the_user_may_see(site: Site, scopes: str) -> None:
     tag = str(len(scopes))
     job = f"front/secret-{tag}"
-    paths = [f"/api/v1/jobs/{job}{end}" for end in ("", "/steps", "/history", "/why", "/timeline")]
-    paths += [f"/jobs/{job}", f"/jobs/{job}/why", "/jobs?queue=front", "/api/v1/jobs?queue=front"]
+    paths = places_of(job)
     children = {
         f"rich-{tag}": {"does": "nothing"},
         f"late-{tag}": {"does": "nothing", "delay": 3600},
@@ -262,19 +280,26 @@ def test_a_caller_shows_no_more_of_its_children_than_the_user_may_see(site: Site
     assert ("vault/" in before, "vault/" in seen, "printer on fire" in seen) == (may_view,) * 3
 
 
-@pytest.mark.parametrize("scopes", ["view:front sensitive:front", "view:front"])
-def test_a_call_without_a_result_names_no_child_that_the_user_may_not_see(site: Site, scopes: str) -> None:
-    tag = str(len(scopes))
-    job = f"front/loses-{tag}"
-    site.installation.enqueue("leaf", f"vault/taken-{tag}", {"does": "nothing"})
-    site.installation.enqueue("calls", job, {"children": {f"taken-{tag}": {"does": "nothing"}}})
-    reason(site, job, "ended", f"gets no result from vault/taken-{tag}")
-    paths = [f"/api/v1/jobs/{job}{end}" for end in ("", "/steps", "/history", "/why", "/timeline")]
-    paths += [f"/jobs/{job}", f"/jobs/{job}/why", "/jobs?queue=front", "/api/v1/jobs?queue=front"]
-    with site.api(f"loses-{tag}", scopes) as api:
-        seen = {path: api.get(path).raise_for_status().text for path in paths}
-    assert "tidelog.InvalidStep" in seen[paths[0]]
-    assert [path for path, text in seen.items() if "vault/" in text] == []
+def test_a_call_without_a_result_names_no_child_that_the_user_may_not_see(site: Site) -> None:
+    job = "front/loses"
+    site.installation.enqueue("leaf", "vault/taken", {"does": "nothing"})
+    site.installation.enqueue("calls", job, {"children": {"taken": {"does": "nothing"}}})
+    reason(site, job, "ended", "gets no result from vault/taken")
+    assert naming_a_child(site, job, "view:front") == []
+    assert naming_a_child(site, job, "view:front sensitive:front") == []
+    for user, scopes, child in ("ann", "view:front", "(hidden)."), ("bob", "view:front view:vault", "vault/"):
+        with site.api(user, scopes) as api:
+            assert f"'taken' gets no result from {child}" in api.get(f"/api/v1/jobs/{job}").text
+
+
+def test_nor_does_the_traceback_of_an_error_that_a_failed_call_has_caused(site: Site) -> None:
+    job = "front/gives-up"
+    site.installation.enqueue("gives-up", job, {})
+    reason(site, job, "ended", "no courier")
+    assert naming_a_child(site, job, "view:front sensitive:front") == []
+    with site.api("cy", "all") as api:
+        history = api.get(f"/api/v1/jobs/{job}/history").json()["transitions"]
+    assert "printer on fire" in history[-1]["failure_detail"]
 
 
 def test_nothing_shows_the_due_time_of_a_caller_or_complains_about_its_steps(site: Site) -> None:

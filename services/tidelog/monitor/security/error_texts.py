@@ -18,7 +18,7 @@ from tidelog.admin.doctor.findings import Finding
 from tidelog.explain.why.ending import cancelled_because
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.util.redaction import DEFAULT_REDACTOR
-from tidelog_events.causes import CancelCause, CancelKind, quotes_child
+from tidelog_events.causes import CancelCause, CancelKind, is_call_failure, split_lost_call
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
@@ -46,7 +46,9 @@ def visible_error(access: Access, text: str, queue: str | None, *, state: object
     caller_queue = cause.detail.partition("/")[0] if cause.kind is CancelKind.CALLER_ENDED else None
     if caller_queue and not access.allows(Scope.VIEW, caller_queue):
         return cause._replace(detail=_HIDDEN).text
-    if quotes_child(text):  # it quotes the ids and errors of jobs below, which may be in any queue
+    if (lost := split_lost_call(text)) and not access.allows(Scope.VIEW, lost[1]):
+        text = f"{lost[0]}{_HIDDEN}."
+    if is_call_failure(text):  # it quotes the ids and errors of jobs below, which may be in any queue
         queue, sees_messages = None, sees_messages and access.allows(Scope.VIEW)
     is_cancellation = state == JobState.CANCELLED  # it names an actor, or other jobs
     if access.allows(Scope.SENSITIVE, queue) or (is_cancellation and cancelled_because(text)):

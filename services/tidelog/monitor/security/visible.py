@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.explain.why import ask_why
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_error, visible_errors, visible_progress
-from tidelog_events.causes import quotes_child
+from tidelog_events.causes import is_call_failure, quotes_child
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.steps import StepKind
 from tidelog_events.wire import WireObject, encode
@@ -57,7 +57,8 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
         keys = [each for each in caller["order_keys"] if access.allows(Scope.VIEW, each[0])]
         shown["caller"] = {**caller, "order_keys": keys}
     shown |= _errors(access, shown, queue)
-    quotes_jobs = shown.get("kind") == StepKind.CALL_FAILED or quotes_child(document.get("error"))
+    has_failed_call = shown.get("kind") == StepKind.CALL_FAILED or is_call_failure(shown.get("error"))
+    quotes_jobs = has_failed_call or quotes_child(shown.get("failure_detail"))
     if may_read(access, queue, child_id, quotes_jobs=quotes_jobs):
         return shown
     hidden = {}
