@@ -80,6 +80,18 @@ def test_the_version(tmp_path: Path) -> None:
     assert Installation(tmp_path).run("--version").stdout == f"tidelog {version('tidelog')}\n"
 
 
+def test_a_process_can_run_one_command_after_another() -> None:
+    script = (
+        "import sys, tidelog.cli\n"
+        "for name in 'jobs', 'queues', 'outbox':\n"
+        "    sys.argv = ['tidelog', name, '--help']\n"
+        "    try: tidelog.cli.main()\n"
+        "    except SystemExit as ended: print(ended.code, file=sys.stderr)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert done.stderr.split() == ["0", "0", "0"]
+
+
 def test_help_does_not_load_slow_modules() -> None:
     script = (
         "import sys, tidelog.cli.commands as c\n"

@@ -23,7 +23,7 @@ def main() -> None:
     if has_python_handler:
         signal.signal(signal.SIGINT, _exit_on_signal if is_process_1 else signal.SIG_DFL)
     gc.disable()  # imports create many objects, and little garbage
-    from tidelog.cli.commands import app
+    from tidelog.cli.commands import app_for
     from tidelog.cli.entry import owns_process
 
     gc.freeze()  # so that later collections skip them, including those at the exit
@@ -35,7 +35,7 @@ def main() -> None:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     owns_process.set()
-    app()
+    app_for(sys.argv[1:])()
 
 
 def _exit_on_signal(number: int, _frame: object) -> None:

@@ -7,6 +7,7 @@ Command modules import most of what they need inside their functions, so that `t
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from copy import copy
 from pathlib import Path
 from typing import Annotated
 
@@ -197,3 +198,13 @@ app.command("stats", hidden=True)(command(compat.stats))
 app.add_typer(monitor.app, name="monitor", rich_help_panel="Processes")
 app.add_typer(observers.app, name="observers", rich_help_panel="Observers")
 app.add_typer(outbox.app, name="outbox", rich_help_panel="Installation")
+
+
+def app_for(arguments: list[str]) -> typer.Typer:
+    """The application with only the command that the arguments begin with, since Typer builds each one."""
+    called = [each for each in app.registered_commands if [each.name] == arguments[:1]]
+    if not called:
+        return app
+    reduced = copy(app)  # a handler may run any other command with Django's `call_command`
+    reduced.registered_commands, reduced.registered_groups = called, []
+    return reduced
