@@ -12,13 +12,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 from pydantic import BaseModel, FilePath
-from pydantic_ai import BinaryContent
 from tests.docs.blocks import ROOT, blocks_of
 
 from tidelog import App, InvalidArguments, JobContext, NewJob, Retry, StrictContext, TryAgain
 from tidelog.testing import Harness, SyncHarness
 
-IMAGE = BinaryContent(b"\x89PNG\xff", media_type="image/png")
+IMAGE = b"\x89PNG\xff"
 
 
 class Value(BaseModel):
@@ -126,6 +125,10 @@ def test_a_key_with_the_period_runs_while_changes_keep_a_debounced_job_waiting()
 async def test_the_agent_gets_what_its_tool_has_returned(
     hint: str, result: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from pydantic_ai import BinaryContent  # at the top, it would cost each process of a run two seconds
+
+    is_image = result is IMAGE
+    result = BinaryContent(IMAGE, media_type="image/png") if is_image else result
     [block] = (each for each in blocks_of(ROOT / "docs/how-to/agents.md") if each.title == "support.py")
     support: Any = ModuleType("support")
     support.BinaryContent = BinaryContent
@@ -144,7 +147,7 @@ async def test_the_agent_gets_what_its_tool_has_returned(
         h.assert_state(job_id, "Succeeded")
     received, _ = support.agent.run.call_args.kwargs["deferred_tool_results"].calls.values()
     assert type(received) is type(result)
-    assert received.data == IMAGE.data if result is IMAGE else received == result
+    assert received.data == IMAGE if is_image else received == result
 
 
 @pytest.mark.parametrize("is_packed", [False, True], ids=["waiting", "dead-lettered"])

@@ -53,7 +53,7 @@ def shop(own_postgres):
 def context(chromium, shop):
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
-            executable_path=chromium, args=["--disable-background-networking"]
+            executable_path=chromium, args=["--disable-gpu", "--disable-background-networking"]
         )
         context = browser.new_context(base_url=shop.address)
         context.add_init_script(AXE_SCRIPT)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from tests.releases.checkout import extract
 from tests.releases.own_tests.imports import follow_moves
-from tests.releases.own_tests.repeats import PassedTests, fingerprints
+from tests.releases.own_tests.repeats import PassedCases, PassedTests, conformance_cases, fingerprints
 from tests.releases.own_tests.verdict import problems
 
 LISTED = [{"wrong_result": "It ran twice.", "tests": ["a.py::test"]}]
@@ -126,6 +128,18 @@ def test_a_test_runs_again_unless_the_same_code_has_passed(tmp_path, old, new, r
     )
     spared = passed.among(functions_in(tmp_path / "earlier", old, new))
     assert spared == ([] if runs_again else ["tests/shop/test_pay.py::test_pay[5]"])
+
+
+def test_a_conformance_case_runs_again_unless_the_same_json_has_passed(tmp_path):
+    def cases_of(release, **exits):
+        (folder := tmp_path / release / "tests/cases").mkdir(parents=True)
+        (folder / "a.json").write_text(json.dumps([{"id": name, "exit": exits[name]} for name in exits]))
+        return conformance_cases(tmp_path / release)
+
+    test, passed = "tests/core/test_cases.py::test_case[{}: its title]".format, PassedCases()
+    outcomes = {test("same"): "passed", test("changed"): "passed", test("broken"): "failed"}
+    passed.add(cases_of("later", same=0, changed=0, broken=0), outcomes)
+    assert passed.among(cases_of("earlier", same=0, changed=2, broken=0, gone=0)) == [test("same")]
 
 
 def test_a_missing_commit_is_explained(tmp_path):

@@ -2,7 +2,8 @@
 
 A test's fingerprint covers its source text, and that of each helper, constant, fixture and import that it
 names, directly or through others. It also covers whatever their modules do when they are imported. A test
-that may read other files of its release has no fingerprint, and always runs.
+that may read other files of its release has no fingerprint, and always runs. The exception is a conformance
+case, which is recognized by its JSON.
 
 The top `tests/conftest.py` does not count, because it only provides servers and keeps tests apart.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import json
 import re
 from collections import defaultdict
 from functools import cache
@@ -24,6 +26,7 @@ _REGISTERS_NOTHING = re.compile(r"(pytest\.fixture|dataclass|(async)?contextmana
 _SLOW = "@pytest.mark.slow"
 """It only decides which stage of `.ci/run` runs a test."""
 _ON_IMPORT, _EVERYTHING = "<on import>", "*"
+_CASE = re.compile(r"tests/core/test_cases\.py::test_case\[([^:]+): ")
 
 
 class _Statement(NamedTuple):
@@ -119,6 +122,28 @@ def fingerprints(folder: Path, files: list[str]) -> dict[str, str]:
             if name.startswith("test_") and (fingerprint := _fingerprint(folder, scopes, name)):
                 found[f"{file}::{name}"] = fingerprint
     return found
+
+
+def conformance_cases(folder: Path) -> dict[str, str]:
+    """The JSON of a release's conformance cases, by their ids."""
+    files = folder.glob("tests/cases/*.json")
+    return {case["id"]: json.dumps(case) for file in files for case in json.loads(file.read_bytes())}
+
+
+class PassedCases:
+    """The conformance cases that have passed so far. `cases` is the result of `conformance_cases`."""
+
+    def __init__(self) -> None:
+        self._tests: dict[str, str] = {}
+
+    def add(self, cases: dict[str, str], outcomes: dict[str, str]) -> None:
+        for test, outcome in outcomes.items():
+            if outcome == "passed" and (found := _CASE.match(test)):
+                self._tests[cases[found[1]]] = test
+
+    def among(self, cases: dict[str, str]) -> list[str]:
+        """The tests that run those cases in another release."""
+        return [self._tests[case] for case in cases.values() if case in self._tests]
 
 
 class PassedTests:
