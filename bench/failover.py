@@ -8,7 +8,6 @@ to a client that keeps asking a queue of each partition. A new installation is m
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -23,21 +22,17 @@ import typer
 from bench.figures import MeasureFailed
 from bench.installation import EMBEDDED, RunningRole, addresses, running
 from bench.jobs import QUEUE, noop
-from bench.retained import write_ended_jobs
+from bench.retained import write_ended_jobs, write_remembered_keys
 from tidelog import Client
-from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, PurgedJobs
 from tidelog.log.address import open_log
-from tidelog.log.port import Log, NewRecord
+from tidelog.log.port import Log
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.topics import Topics
-from tidelog.util.clock import wall_clock
-from tidelog_events.identity import Sequence, partition_of
-from tidelog_events.wire import encode
+from tidelog_events.identity import partition_of
 
 _PARTITIONS = 2
 _LARGE = partition_of(QUEUE, _PARTITIONS)
 _OTHER_QUEUE = next(f"q{number}" for number in count() if partition_of(f"q{number}", _PARTITIONS) != _LARGE)
-_KEYS_IN_ENTRY = 1_000
 _WAIT_SECONDS = 1_800.0
 _ASK_SECONDS = 0.05
 _AFTER_SECONDS = 3.0
@@ -50,16 +45,6 @@ class _Result(NamedTuple):
 
     standstills: dict[str, float]
     join_seconds: float
-
-
-async def _write_remembered_keys(log: Log, topics: Topics, keys: int) -> None:
-    producer = await log.producer()
-    for first in range(0, keys, _KEYS_IN_ENTRY):
-        digests = os.urandom(DIGEST_BYTES * _KEYS_IN_ENTRY)
-        purged = PurgedJobs(first=Sequence(10**9 + first), at=wall_clock(), digests=digests)
-        record = NewRecord(topics.state, _LARGE, f"{PURGED_JOBS}{purged.key}".encode(), encode(purged))
-        await producer.append([record], timeout=60)
-    await producer.close()
 
 
 class _Engines:
@@ -158,7 +143,7 @@ async def _measure(address: str, jobs: int, rate: int, rounds: int, join_seconds
         log = await stack.enter_async_context(await open_log(address))
         await log.create_topics(topics.specs(partitions=_PARTITIONS))
         if jobs:
-            await _write_remembered_keys(log, topics, jobs)
+            await write_remembered_keys(log, topics, QUEUE, jobs)
             await write_ended_jobs(log, topics, QUEUE, jobs)
             if isinstance(log, PostgresLog):
                 await log.clean()  # or an engine would compact a day's entries during the measurement

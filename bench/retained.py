@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import time
 from dataclasses import replace
@@ -24,18 +25,21 @@ from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
 from tidelog.core.changelog import InputPositions, position_change, take_changes
 from tidelog.core.decide import decide
+from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, PurgedJobs
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord
 from tidelog.log.topics import Topics
-from tidelog_events.identity import QueueName, partition_of
+from tidelog.util.clock import wall_clock
+from tidelog_events.identity import QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
-from tidelog_events.wire import WireObject
+from tidelog_events.wire import WireObject, encode
 
 _PICKUPS = 40
 _LIVE_JOBS = 200_000
 _APPENDED = 5_000
+_KEYS_IN_ENTRY = 1_000
 _APPEND_SECONDS = 60.0
 _START_SECONDS = 600.0
 
@@ -74,12 +78,24 @@ async def write_ended_jobs(log: Log, topics: Topics, queue: str, count: int) -> 
     await producer.close()
 
 
-async def _measure(log_name: str, ended: int, load: Load) -> None:
+async def write_remembered_keys(log: Log, topics: Topics, queue: str, count: int) -> None:
+    """Write the state of a partition that has just purged jobs with keys."""
+    partition, producer = partition_of(queue, await log.partitions(topics.state)), await log.producer()
+    for first in range(0, count, _KEYS_IN_ENTRY):
+        digests = os.urandom(DIGEST_BYTES * _KEYS_IN_ENTRY)
+        purged = PurgedJobs(first=Sequence(10**9 + first), at=wall_clock(), digests=digests)
+        record = NewRecord(topics.state, partition, f"{PURGED_JOBS}{purged.key}".encode(), encode(purged))
+        await producer.append([record], timeout=_APPEND_SECONDS)
+    await producer.close()
+
+
+async def _measure(log_name: str, ended: int, keys: int, load: Load) -> None:
     with TemporaryDirectory(prefix="tidelog-bench-") as folder:
         topics = Topics(f"bench-{uuid4().hex[:12]}")
         address = f"embedded:{folder}/postgres" if log_name == EMBEDDED else log_name
         async with await open_log(address) as log:
             await log.create_topics(topics.specs())
+            await write_remembered_keys(log, topics, QUEUE, keys)
             await write_ended_jobs(log, topics, QUEUE, ended)
             async with Client.open(log, topics) as client:
                 for start in ("cold", "warm", "lost"):
@@ -92,10 +108,15 @@ async def _measure(log_name: str, ended: int, load: Load) -> None:
                         memory = engine.memory_bytes / 1_000_000
                         typer.echo(f"{ended:,} ended jobs, {start} start: {seconds:.1f} s, {memory:.0f} MB")
                         if start == "warm":
+                            typer.echo(f"  the store: {_bytes_in(Path(folder, 'store')):,} bytes")
                             installation = Installation(address, log, topics, client, engine, folder)
                             await _compare(installation, load)
                         elif start == "lost":
                             await _measure_live_jobs(client, engine)
+
+
+def _bytes_in(folder: Path) -> int:
+    return sum(each.stat().st_size for each in folder.rglob("*") if each.is_file())
 
 
 async def _compare(full: Installation, load: Load) -> None:
@@ -132,6 +153,7 @@ async def _first_reply(client: Client) -> None:
 
 def main(
     jobs: Annotated[int, typer.Option(min=0, help="How many ended jobs the partition has.")] = 1_000_000,
+    keys: Annotated[int, typer.Option(min=0, help="How many keys of purged jobs it remembers.")] = 0,
     log: Annotated[
         str, typer.Option(help=f"The address of a log, or '{KAFKA}' for the broker of the tests.")
     ] = EMBEDDED,
@@ -139,7 +161,7 @@ def main(
 ) -> None:
     """Measure the start, the memory and the speed of an engine with many ended jobs in one partition."""
     with addresses([log]) as [address]:
-        asyncio.run(_measure(address, jobs, Load(run, 500)))
+        asyncio.run(_measure(address, jobs, keys, Load(run, 500)))
 
 
 if __name__ == "__main__":

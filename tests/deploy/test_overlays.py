@@ -59,7 +59,7 @@ def test_the_overlay_replaces_the_images_and_can_remove_the_scaler(render) -> No
 
 def test_the_engines_can_get_larger_disks(render) -> None:
     (engine,) = [one for one in render(BLOCKS["Patch for the engines"]) if one["kind"] == "StatefulSet"]
-    assert engine["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"] == {"storage": "50Gi"}
+    assert engine["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"] == {"storage": "55Gi"}
 
 
 def test_the_scaler_follows_a_name_prefix_even_if_the_overlay_has_renamed_its_target(render) -> None:
