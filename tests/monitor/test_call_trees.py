@@ -297,6 +297,8 @@ def test_nor_does_the_traceback_of_an_error_that_a_failed_call_has_caused(site: 
     site.installation.enqueue("gives-up", job, {})
     reason(site, job, "ended", "no courier")
     assert naming_a_child(site, job, "view:front sensitive:front") == []
+    with site.api("dee", "view:front sensitive:front") as api:
+        assert "needs the scope sensitive for all queues" in api.get(f"/jobs/{job}").text
     with site.api("cy", "all") as api:
         history = api.get(f"/api/v1/jobs/{job}/history").json()["transitions"]
     assert "printer on fire" in history[-1]["failure_detail"]
