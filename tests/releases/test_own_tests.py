@@ -7,7 +7,7 @@ import json
 import pytest
 from tests.releases.checkout import extract
 from tests.releases.own_tests.imports import follow_moves
-from tests.releases.own_tests.repeats import PassedCases, PassedTests, conformance_cases, fingerprints
+from tests.releases.own_tests.repeats import PassedTests, conformance_cases, fingerprints
 from tests.releases.own_tests.verdict import problems
 
 LISTED = [{"wrong_result": "It ran twice.", "tests": ["a.py::test"]}]
@@ -133,10 +133,11 @@ def test_a_test_runs_again_unless_the_same_code_has_passed(tmp_path, old, new, r
 def test_a_conformance_case_runs_again_unless_the_same_json_has_passed(tmp_path):
     def cases_of(release, **exits):
         (folder := tmp_path / release / "tests/cases").mkdir(parents=True)
-        (folder / "a.json").write_text(json.dumps([{"id": name, "exit": exits[name]} for name in exits]))
+        cases = [{"id": name, "title": "its title", "exit": exits[name]} for name in exits]
+        (folder / "a.json").write_text(json.dumps(cases))
         return conformance_cases(tmp_path / release)
 
-    test, passed = "tests/core/test_cases.py::test_case[{}: its title]".format, PassedCases()
+    test, passed = "tests/core/test_cases.py::test_case[{}: its title]".format, PassedTests()
     outcomes = {test("same"): "passed", test("changed"): "passed", test("broken"): "failed"}
     passed.add(cases_of("later", same=0, changed=0, broken=0), outcomes)
     assert passed.among(cases_of("earlier", same=0, changed=2, broken=0, gone=0)) == [test("same")]

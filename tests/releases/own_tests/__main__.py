@@ -27,7 +27,7 @@ from zlib import crc32
 from tests.providers.programs import BIN
 from tests.releases.checkout import ROOT, extract
 from tests.releases.own_tests.imports import PACKAGES, follow_moves
-from tests.releases.own_tests.repeats import PassedCases, PassedTests, conformance_cases, fingerprints
+from tests.releases.own_tests.repeats import PassedTests, conformance_cases, fingerprints
 from tests.releases.own_tests.verdict import problems, summary
 from tests.releases.stored import RELEASES, Release
 
@@ -90,19 +90,18 @@ def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, s
 
 def _run_share(folders: list[Path], in_tree: set[str], share: int) -> dict[str, dict[str, str]]:
     """Run one share of each release's files, newest release first. A file that has moved keeps its share."""
-    passed, passed_cases, results = PassedTests(), PassedCases(), {}
+    passed, results = PassedTests(), {}
     for folder in reversed(folders):
         files = [file for file in _test_files(folder) if crc32(Path(file).name.encode()) % _SHARES == share]
         with _PARSING:
             functions = fingerprints(folder, [file for file in files if not _is_internal(file)])
-        cases = conformance_cases(folder)
-        spared = dict.fromkeys([*passed.among(functions), *passed_cases.among(cases)], _HAS_PASSED)
+        functions |= conformance_cases(folder)
+        spared = dict.fromkeys(passed.among(functions), _HAS_PASSED)
         spared |= {name: _IN_TREE for name, fingerprint in functions.items() if fingerprint in in_tree}
         spared |= {f"tests/{name}": _MENDED for name in DIFFERENCES["mended_later"].get(folder.name, [])}
         # To rewrite the assertions would take most of the time of the collection.
         results[folder.name] = _run(folder, ["--assert=plain"], files, spared)
         passed.add(functions, results[folder.name])
-        passed_cases.add(cases, results[folder.name])
     return results
 
 

@@ -26,7 +26,7 @@ _REGISTERS_NOTHING = re.compile(r"(pytest\.fixture|dataclass|(async)?contextmana
 _SLOW = "@pytest.mark.slow"
 """It only decides which stage of `.ci/run` runs a test."""
 _ON_IMPORT, _EVERYTHING = "<on import>", "*"
-_CASE = re.compile(r"tests/core/test_cases\.py::test_case\[([^:]+): ")
+_CASE = "tests/core/test_cases.py::test_case[{id}: {title}]"
 
 
 class _Statement(NamedTuple):
@@ -125,36 +125,20 @@ def fingerprints(folder: Path, files: list[str]) -> dict[str, str]:
 
 
 def conformance_cases(folder: Path) -> dict[str, str]:
-    """The JSON of a release's conformance cases, by their ids."""
-    files = folder.glob("tests/cases/*.json")
-    return {case["id"]: json.dumps(case) for file in files for case in json.loads(file.read_bytes())}
-
-
-class PassedCases:
-    """The conformance cases that have passed so far. `cases` is the result of `conformance_cases`."""
-
-    def __init__(self) -> None:
-        self._tests: dict[str, str] = {}
-
-    def add(self, cases: dict[str, str], outcomes: dict[str, str]) -> None:
-        for test, outcome in outcomes.items():
-            if outcome == "passed" and (found := _CASE.match(test)):
-                self._tests[cases[found[1]]] = test
-
-    def among(self, cases: dict[str, str]) -> list[str]:
-        """The tests that run those cases in another release."""
-        return [self._tests[case] for case in cases.values() if case in self._tests]
+    """The fingerprints of a release's conformance cases, by the whole id of their tests."""
+    cases = (case for file in folder.glob("tests/cases/*.json") for case in json.loads(file.read_bytes()))
+    return {_CASE.format(**case).encode("unicode_escape").decode(): json.dumps(case) for case in cases}
 
 
 class PassedTests:
-    """The tests that have passed so far. `functions` is the result of `fingerprints` for a release."""
+    """The tests that have passed so far. `functions` has the fingerprints of a release."""
 
     def __init__(self) -> None:
         self._parameters: dict[str, set[str]] = defaultdict(set)
 
     def add(self, functions: dict[str, str], outcomes: dict[str, str]) -> None:
         for test, outcome in outcomes.items():
-            function = test.partition("[")[0]
+            function = test if test in functions else test.partition("[")[0]
             if outcome == "passed" and function in functions:
                 self._parameters[functions[function]].add(test.removeprefix(function))
 
