@@ -188,9 +188,3 @@ def lost_call(name: str, child_id: str, reason: str) -> str:
 def split_lost_call(error: str) -> tuple[str, str] | None:
     """The words before the child's id and the child's queue, if `lost_call` has written the error."""
     return (found[1], found[2]) if (found := _LOST_CALL.match(error)) else None
-
-
-def quotes_child(traceback: str | None) -> bool:
-    """Whether any exception in a traceback quotes the id and the error of a job that was called."""
-    lines = (line.lstrip(" |") for line in (traceback or "").split("\n"))  # exception groups are indented
-    return any(is_call_failure(line) or split_lost_call(line) for line in lines)

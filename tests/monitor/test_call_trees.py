@@ -290,6 +290,10 @@ def test_a_call_without_a_result_names_no_child_that_the_user_may_not_see(site: 
     for user, scopes, child in ("ann", "view:front", "(hidden)."), ("bob", "view:front view:vault", "vault/"):
         with site.api(user, scopes) as api:
             assert f"'taken' gets no result from {child}" in api.get(f"/api/v1/jobs/{job}").text
+    with site.api("eve", "view:front sensitive:front view:vault") as api:
+        history = api.get(f"/api/v1/jobs/{job}/history").json()["transitions"]
+        assert "vault/taken" in (history[-1]["failure_detail"] or "")
+        assert "<summary>Traceback</summary>" in api.get(f"/jobs/{job}").text
 
 
 def test_nor_does_the_traceback_of_an_error_that_a_failed_call_has_caused(site: Site) -> None:

@@ -21,7 +21,7 @@ from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.rendering.payloads import json_markup
 from tidelog.monitor.rendering.program import program_chart, tally
 from tidelog.monitor.security.access import Scope
-from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_read, may_view
+from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_read, may_view, quotes_child
 from tidelog.util.clock import wall_clock
 from tidelog.values.envelope import DataKeyErased, Envelope
 from tidelog.values.failures import redacted_step
@@ -134,6 +134,7 @@ async def job(page: Page) -> Variables:
         "trace_url": page.connections.settings.trace_url.replace("{trace_id}", trace or ""),
         "may_read": is_readable(),
         "is_readable": is_readable,
+        "quotes_child": partial(quotes_child, page.visit.access),
         "may_view": partial(may_view, page.visit.access),
         "is_requeueable": record.state in REQUEUEABLE_STATES,
     }

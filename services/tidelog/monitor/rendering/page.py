@@ -38,7 +38,7 @@ from tidelog.monitor.static import static_path
 from tidelog.monitor.streams import EventStream
 from tidelog.util.clock import gather
 from tidelog.util.formatting import due_after_call, duration, plural, seconds, span
-from tidelog_events.causes import CancelCause, CancelKind, is_call_failure, is_lease_expiry, quotes_child
+from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
@@ -151,8 +151,6 @@ _environment.filters |= {
     "seconds": seconds,
 }
 _environment.globals |= {"part": _part, "due_after_call": due_after_call}
-_environment.tests["call_failure"] = is_call_failure
-_environment.tests["quoting_child"] = quotes_child
 _environment.tests["step_group"] = lambda group: group.startswith(STEP_GROUP)
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
 _environment.tests["lease_expiry"] = is_lease_expiry

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.explain.why import ask_why
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_error, visible_errors, visible_progress
-from tidelog_events.causes import is_call_failure, quotes_child
+from tidelog_events.causes import is_call_failure, split_lost_call
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.steps import StepKind
 from tidelog_events.wire import WireObject, encode
@@ -36,6 +36,15 @@ def may_read(access: Access, queue: str, child_id: str | None = None, *, quotes_
     return access.allows(Scope.SENSITIVE, None if quotes_jobs else queue)
 
 
+def quotes_child(access: Access, error: str | None, traceback: str | None) -> bool:
+    """Whether a failure has a `CallFailed` in its chain, or a lost call whose child the user may not view."""
+    lines = (line.lstrip(" |") for line in (traceback or "").split("\n"))  # exception groups are indented
+    return is_call_failure(error) or any(
+        is_call_failure(line) or ((lost := split_lost_call(line)) and not access.allows(Scope.VIEW, lost[1]))
+        for line in lines
+    )
+
+
 def visible(access: Access, document: WireObject, queue: str) -> WireObject:
     """A job, a schedule, an event, a transition or a step, without what the user may not see.
 
@@ -57,8 +66,9 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
         keys = [each for each in caller["order_keys"] if access.allows(Scope.VIEW, each[0])]
         shown["caller"] = {**caller, "order_keys": keys}
     shown |= _errors(access, shown, queue)
-    has_failed_call = shown.get("kind") == StepKind.CALL_FAILED or is_call_failure(shown.get("error"))
-    quotes_jobs = has_failed_call or quotes_child(shown.get("failure_detail"))
+    quotes_jobs = shown.get("kind") == StepKind.CALL_FAILED or quotes_child(
+        access, shown.get("error"), shown.get("failure_detail")
+    )
     if may_read(access, queue, child_id, quotes_jobs=quotes_jobs):
         return shown
     hidden = {}
