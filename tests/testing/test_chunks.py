@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import Counter
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import TypeVar
 
@@ -99,7 +100,7 @@ def test_producers_send_one_typed_item_and_each_job_has_its_context_and_middlewa
     assert (around, hooks) == ([("default/a", Row(number=1)), ("default/b", Row(number=2))], [None])
 
 
-async def test_middleware_may_call_the_handler_twice_at_once(declare):
+async def test_middleware_may_call_the_handler_twice_at_once(declare, caplog):
     outputs = []
 
     async def twice(_, call_next):
@@ -110,6 +111,67 @@ async def test_middleware_may_call_the_handler_twice_at_once(declare):
         await add(h, work, [7])
         await h.advance(2)
         assert (outputs, ends(h)) == ([7, 7], [("Succeeded", 1, 7)])
+    assert "has waited" not in caplog.text
+
+
+async def call_twice(_, call_next):
+    await asyncio.gather(call_next(), call_next())
+
+
+async def watch_for_cancellation(ctx, call_next):
+    watching = asyncio.create_task(ctx.cancelled.wait())
+    await call_next()
+    watching.cancel()
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+@pytest.mark.parametrize(("middleware", "ended"), [(call_twice, [0, 2]), (watch_for_cancellation, [2])])
+async def test_virtual_time_stops_for_a_call_whatever_else_its_job_waits_for(middleware, ended, is_async):
+    app, seconds = App(middleware=[middleware]), []
+
+    def plain(numbers: list[int]) -> None:
+        time.sleep(0.02)  # real work
+        seconds.append((h.now - start).total_seconds())
+
+    async def waiting(numbers: list[int]) -> None:
+        await asyncio.to_thread(plain, numbers)
+
+    work = app.chunk("work", size=4, wait=2)(waiting if is_async else plain)
+    async with Harness(app) as h:
+        start = h.now
+        await add(h, work, [7])
+        await h.advance(3)
+        assert (seconds, ends(h)) == (ended, [("Succeeded", 1, None)])
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+@pytest.mark.parametrize("place", [0, 1])
+async def test_a_call_waits_on_virtual_time_for_the_cancellation_of_any_of_its_jobs(place, is_async, caplog):
+    def plain(contexts: list[JobContext], numbers: list[int]) -> None:
+        contexts[place].cancelled.wait_blocking(10)
+
+    async def waiting(contexts: list[JobContext], numbers: list[int]) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(contexts[place].cancelled.wait(), 10)
+
+    work = (app := App()).chunk("work", size=2, wait=1)(waiting if is_async else plain)
+    async with Harness(app) as h:
+        await add(h, work, range(2))
+        await h.advance(9)
+        assert ends(h) == [("Leased", 1, None)] * 2
+        await h.advance(1)
+        assert ends(h) == [("Succeeded", 1, None)] * 2
+    assert "has waited" not in caplog.text
+
+
+async def test_a_second_call_that_outlives_its_job_does_not_hold_up_its_chunk(declare):
+    app, work = declare(lambda numbers: [each or GiveUp() for each in numbers], App(middleware=[call_twice]))
+    async with Harness(app) as h:
+        await add(h, work, [0])
+        await h.advance(1)
+        await h.enqueue(work.job(7), key="001")
+        await h.advance(2)
+        assert ends(h) == [("DeadLettered", 1, None), ("Succeeded", 1, 7)]
 
 
 async def test_the_lists_and_their_items_may_have_aliases():

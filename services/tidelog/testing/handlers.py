@@ -99,14 +99,18 @@ class VirtualExecutor(HandlerExecutor):
         return self.start_task(self._attempt(grant), handler, grant.job_id)
 
     def submit(self, grant: Grant, work: Work) -> None:
-        attempt = self._attempt(grant)
+        # The attempt may go on after a step, and need a thread again.
+        self._start_thread_then(self._attempt(grant), work, self._leave_thread)
 
+    def _start_thread_then(
+        self, attempt: VirtualAttempt, work: Work, then: Callable[[VirtualAttempt], None]
+    ) -> None:
         def run() -> None:
             try:
                 work()
-            finally:  # the attempt may go on after a step, and need a thread again
+            finally:
                 with suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(self._leave_thread, attempt)
+                    self._loop.call_soon_threadsafe(then, attempt)
 
         self.start_thread(attempt, run)
 
@@ -117,8 +121,29 @@ class VirtualExecutor(HandlerExecutor):
             self._caller.release(attempt)
         self._wake.set()
 
-    def idle(self, grant: Grant, *, is_idle: bool) -> None:
-        self._attempt(grant).is_idle = is_idle
+    def create_chunk_task(
+        self,
+        first: Grant,
+        loop: asyncio.AbstractEventLoop,  # noqa: ARG002 - there is one
+        handler: Coroutine[Any, Any, T],
+    ) -> asyncio.Task[T]:
+        call = self._begin_chunk(first)
+        task = self.start_task(call, handler, first.job_id)
+        task.add_done_callback(lambda _: self.end(call))
+        return task
+
+    def submit_chunk(self, first: Grant, work: Work) -> None:
+        call = self._begin_chunk(first)
+        self._start_thread_then(call, work, self.end)
+
+    def _begin_chunk(self, first: Grant) -> VirtualAttempt:
+        """The call is an attempt of its own, so time stops for it, whatever else its jobs wait for."""
+        return self.begin(f"the chunk of {first.job_id} ({first.wire_name})")
+
+    def count_chunks(self, grant: Grant, change: int) -> None:
+        # A task of middleware may outlive its attempt.
+        if (attempt := self._attempts.get(LeaseKey(grant.job_id, grant.lease))) is not None:
+            attempt.chunks += change
 
     def on_path(self, grant: Grant) -> OnPath | None:
         return None if self._paths is None else self._paths.follow(grant)
@@ -131,7 +156,7 @@ class VirtualExecutor(HandlerExecutor):
         self._to_start.clear()
         self._pool.close()
 
-    # For observers
+    # For observers and chunks
 
     def begin(self, what: str) -> VirtualAttempt:
         """Start an attempt that does not belong to a job. `end` ends it."""
@@ -299,14 +324,14 @@ class _VirtualCancelSignal(CancelSignal):
         self._woken: threading.Event | None = None
 
     async def wait(self) -> None:
-        with self._attempt.waiting():
+        with self._waiter().waiting():
             await super().wait()
 
     def wait_blocking(self, timeout: float | timedelta | None = None) -> bool:
         timeout = in_seconds(timeout)
         if not self.is_set() and (timeout is None or timeout > 0):
             woken = threading.Event()
-            self._test_loop.call_soon_threadsafe(self._block, woken, timeout)
+            self._test_loop.call_soon_threadsafe(self._block, self._waiter(), woken, timeout)
             woken.wait()
         return self.is_set()
 
@@ -315,14 +340,18 @@ class _VirtualCancelSignal(CancelSignal):
         if self._woken is not None:
             self._woken.set()
 
-    def _block(self, woken: threading.Event, timeout: float | None) -> None:
+    def _waiter(self) -> VirtualAttempt:
+        """The call for a chunk may wait for the signal of any of its jobs."""
+        return (current_attempt.get() if self._attempt.chunks else None) or self._attempt
+
+    def _block(self, waiter: VirtualAttempt, woken: threading.Event, timeout: float | None) -> None:
         self._woken = woken
         if self.is_set():  # in the meantime
             woken.set()
             return
         if timeout is not None:
             self._timers.add(self._timers.after(timeout), woken.set, woken.is_set)
-        self._attempt.block(woken)
+        waiter.block(woken)
         self._blocked()
 
 

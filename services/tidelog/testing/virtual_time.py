@@ -24,7 +24,7 @@ current_attempt: ContextVar[VirtualAttempt | None] = ContextVar("tidelog_testing
 
 
 class VirtualAttempt:
-    """An attempt of a job, or a delivery to an observer.
+    """An attempt of a job, the call for a chunk, or a delivery to an observer.
 
     It is *waiting* if it sleeps, or waits for its cancellation or for another job: only virtual time or the
     test can continue it. Otherwise it is *busy*: it computes, or waits for something real such as a socket.
@@ -36,7 +36,7 @@ class VirtualAttempt:
         task: runs the handler, if that is async.
         sleeps: its pending `asyncio.sleep`s.
         is_over: whether it has ended.
-        is_idle: whether it waits for the other jobs of its chunk.
+        chunks: for how many chunks it waits. Middleware may call the handler twice at once.
     """
 
     def __init__(self, number: int, what: str, timers: VirtualTimers) -> None:
@@ -45,14 +45,15 @@ class VirtualAttempt:
         self.timers = timers
         self.task: asyncio.Task[Any] | None = None
         self.sleeps: set[asyncio.TimerHandle] = set()
-        self.is_over = self.is_idle = False
+        self.is_over = False
+        self.chunks = 0
         self._waits: set[object] = set()
         self._blocked: threading.Event | None = None
         self._parked_on: object = None
 
     @property
     def is_waiting(self) -> bool:
-        if self.is_over or self.is_idle or self._waits or any(not sleep.cancelled() for sleep in self.sleeps):
+        if self.is_over or self.chunks or self._waits or any(not sleep.cancelled() for sleep in self.sleeps):
             return True
         if self._blocked is not None and not self._blocked.is_set():
             return True

@@ -52,7 +52,7 @@ class Chunks:
 
     Args:
         loop: the application's event loop.
-        executor: runs each call, as if for the chunk's first job.
+        executor: runs each call.
         calls: gets back to the event loop from a thread.
         hooks: surround a plain handler.
         slots: how many attempts the worker runs at once.
@@ -95,7 +95,7 @@ class Chunks:
             chunk.timer = loop.call_later(wait, self._begin, chunk)
         [chunk.members[run]] = arguments.values()
         chunk.waits[run] = loop.create_future()
-        self._executor.idle(grant, is_idle=True)
+        self._executor.count_chunks(grant, 1)
         if len(chunk.members) >= size:
             self._begin(chunk)
         elif sum([len(each.members) for each in self._filling.values()]) >= self._most_waiting:
@@ -110,7 +110,7 @@ class Chunks:
                 if chunk.waits:
                     chunk.waits[run] = loop.create_future()
                     self._stop_member(chunk, run)
-        self._executor.idle(grant, is_idle=False)
+        self._executor.count_chunks(grant, -1)
         if chunk.error is not None:
             raise _error_for(run, chunk.error.with_traceback(chunk.traceback), len(chunk.members) - 1)
         if isinstance(result := chunk.results[run], BaseException):
@@ -119,7 +119,7 @@ class Chunks:
 
     def _leave(self, chunk: _Chunk, run: HandlerRun) -> None:
         del chunk.members[run], chunk.waits[run]
-        self._executor.idle(run.grant, is_idle=False)
+        self._executor.count_chunks(run.grant, -1)
         if not chunk.members:
             self._close(chunk)
 
@@ -144,14 +144,13 @@ class Chunks:
     def _begin(self, chunk: _Chunk) -> None:
         self._close(chunk)
         first = next(iter(chunk.members))
-        self._executor.idle(first.grant, is_idle=False)
         self._executor.share_call(first, chunk.members)
         try:
             if inspect.iscoroutinefunction(first.definition.function):
-                chunk.task = self._executor.create_task(first.grant, self._loop, _await_handler(chunk))
+                chunk.task = self._executor.create_chunk_task(first.grant, self._loop, _await_handler(chunk))
                 chunk.task.add_done_callback(lambda _: _end(chunk))
             else:
-                self._executor.submit(first.grant, partial(self._call_in_thread, chunk))
+                self._executor.submit_chunk(first.grant, partial(self._call_in_thread, chunk))
         except Exception as error:  # noqa: BLE001  no thread can start; the other jobs must not wait forever
             chunk.error = error
             _end(chunk)

@@ -60,8 +60,18 @@ class HandlerExecutor:
         """The `ctx.cancelled` of an attempt."""
         return CancelSignal()
 
-    def idle(self, grant: Grant, *, is_idle: bool) -> None:
-        """Tell a harness whether an attempt only waits for the other jobs of its chunk."""
+    def create_chunk_task(
+        self, first: Grant, loop: asyncio.AbstractEventLoop, handler: Coroutine[Any, Any, T]
+    ) -> asyncio.Task[T]:
+        """Start the async handler of a chunk. A worker runs it as if for the chunk's first job."""
+        return self.create_task(first, loop, handler)
+
+    def submit_chunk(self, first: Grant, work: Work) -> None:
+        """As `create_chunk_task`, for a plain function."""
+        self.submit(first, work)
+
+    def count_chunks(self, grant: Grant, change: int) -> None:
+        """Tell a harness that an attempt has joined a chunk (1), or has left one (-1)."""
 
     def share_call(self, first: HandlerRun, members: Iterable[HandlerRun]) -> None:
         """Tell a supervisor that the call which `first` is about to make serves all these attempts."""
