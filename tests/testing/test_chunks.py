@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import TypeVar
@@ -129,34 +130,42 @@ async def watch_for_cancellation(ctx, call_next):
 async def test_virtual_time_stops_for_a_call_whatever_else_its_job_waits_for(middleware, ended, is_async):
     app, seconds = App(middleware=[middleware]), []
 
-    def plain(numbers: list[int]) -> None:
+    def plain(numbers: list[int]) -> list[int]:
         time.sleep(0.02)  # real work
         seconds.append((h.now - start).total_seconds())
+        return numbers
 
-    async def waiting(numbers: list[int]) -> None:
-        await asyncio.to_thread(plain, numbers)
+    async def waiting(numbers: list[int]) -> list[int]:
+        return await asyncio.to_thread(plain, numbers)
 
     work = app.chunk("work", size=4, wait=2)(waiting if is_async else plain)
     async with Harness(app) as h:
         start = h.now
         await add(h, work, [7])
         await h.advance(3)
-        assert (seconds, ends(h)) == (ended, [("Succeeded", 1, None)])
+        assert (seconds, ends(h)) == (ended, [("Succeeded", 1, 7)])
 
 
-@pytest.mark.parametrize("is_async", [True, False])
+async def wait_in_task(contexts: list[JobContext], places: list[int]) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(contexts[places[0]].cancelled.wait(), 10)
+
+
+def wait_in_own_thread(contexts: list[JobContext], places: list[int]) -> None:
+    contexts[places[0]].cancelled.wait_blocking(10)
+
+
+def wait_in_other_thread(contexts: list[JobContext], places: list[int]) -> None:
+    with ThreadPoolExecutor() as pool:
+        pool.submit(wait_in_own_thread, contexts, places).result()
+
+
+@pytest.mark.parametrize("handler", [wait_in_task, wait_in_own_thread, wait_in_other_thread])
 @pytest.mark.parametrize("place", [0, 1])
-async def test_a_call_waits_on_virtual_time_for_the_cancellation_of_any_of_its_jobs(place, is_async, caplog):
-    def plain(contexts: list[JobContext], numbers: list[int]) -> None:
-        contexts[place].cancelled.wait_blocking(10)
-
-    async def waiting(contexts: list[JobContext], numbers: list[int]) -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(contexts[place].cancelled.wait(), 10)
-
-    work = (app := App()).chunk("work", size=2, wait=1)(waiting if is_async else plain)
+async def test_a_call_waits_on_virtual_time_for_the_cancellation_of_any_of_its_jobs(place, handler, caplog):
+    work = (app := App()).chunk("work", size=2, wait=1)(handler)
     async with Harness(app) as h:
-        await add(h, work, range(2))
+        await add(h, work, [place] * 2)
         await h.advance(9)
         assert ends(h) == [("Leased", 1, None)] * 2
         await h.advance(1)

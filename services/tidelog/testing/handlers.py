@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from tidelog.handler.context import CancelSignal
 from tidelog.handler.durable.step_port import OnPath
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent, LeaseKey
-from tidelog.roles.worker.runner.execution import HandlerExecutor
+from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.replays import HandlerPaths
@@ -123,22 +123,26 @@ class VirtualExecutor(HandlerExecutor):
 
     def create_chunk_task(
         self,
-        first: Grant,
+        members: list[HandlerRun],
         loop: asyncio.AbstractEventLoop,  # noqa: ARG002 - there is one
         handler: Coroutine[Any, Any, T],
     ) -> asyncio.Task[T]:
-        call = self._begin_chunk(first)
-        task = self.start_task(call, handler, first.job_id)
+        call = self._begin_chunk(members)
+        task = self.start_task(call, handler, members[0].grant.job_id)
         task.add_done_callback(lambda _: self.end(call))
         return task
 
-    def submit_chunk(self, first: Grant, work: Work) -> None:
-        call = self._begin_chunk(first)
-        self._start_thread_then(call, work, self.end)
+    def submit_chunk(self, members: list[HandlerRun], work: Work) -> None:
+        self._start_thread_then(self._begin_chunk(members), work, self.end)
 
-    def _begin_chunk(self, first: Grant) -> VirtualAttempt:
+    def _begin_chunk(self, members: list[HandlerRun]) -> VirtualAttempt:
         """The call is an attempt of its own, so time stops for it, whatever else its jobs wait for."""
-        return self.begin(f"the chunk of {first.job_id} ({first.wire_name})")
+        first = members[0].grant
+        call = self.begin(f"the chunk of {first.job_id} ({first.wire_name})")
+        for run in members:
+            if (attempt := self._attempts.get(run.key)) is not None:
+                attempt.call = call
+        return call
 
     def count_chunks(self, grant: Grant, change: int) -> None:
         # A task of middleware may outlive its attempt.
@@ -341,8 +345,10 @@ class _VirtualCancelSignal(CancelSignal):
             self._woken.set()
 
     def _waiter(self) -> VirtualAttempt:
-        """The call for a chunk may wait for the signal of any of its jobs."""
-        return (current_attempt.get() if self._attempt.chunks else None) or self._attempt
+        """The call for a chunk may wait for the signal of any of its jobs, also in a thread of its own."""
+        if (call := self._attempt.call) is None:
+            return self._attempt
+        return current_attempt.get() or (self._attempt if call.is_over else call)
 
     def _block(self, waiter: VirtualAttempt, woken: threading.Event, timeout: float | None) -> None:
         self._woken = woken

@@ -37,6 +37,7 @@ class VirtualAttempt:
         sleeps: its pending `asyncio.sleep`s.
         is_over: whether it has ended.
         chunks: for how many chunks it waits. Middleware may call the handler twice at once.
+        call: the call for its latest chunk.
     """
 
     def __init__(self, number: int, what: str, timers: VirtualTimers) -> None:
@@ -47,6 +48,7 @@ class VirtualAttempt:
         self.sleeps: set[asyncio.TimerHandle] = set()
         self.is_over = False
         self.chunks = 0
+        self.call: VirtualAttempt | None = None
         self._waits: set[object] = set()
         self._blocked: threading.Event | None = None
         self._parked_on: object = None

@@ -143,14 +143,14 @@ class Chunks:
 
     def _begin(self, chunk: _Chunk) -> None:
         self._close(chunk)
-        first = next(iter(chunk.members))
-        self._executor.share_call(first, chunk.members)
+        members = list(chunk.members)
+        self._executor.share_call(members[0], members)
         try:
-            if inspect.iscoroutinefunction(first.definition.function):
-                chunk.task = self._executor.create_chunk_task(first.grant, self._loop, _await_handler(chunk))
+            if inspect.iscoroutinefunction(members[0].definition.function):
+                chunk.task = self._executor.create_chunk_task(members, self._loop, _await_handler(chunk))
                 chunk.task.add_done_callback(lambda _: _end(chunk))
             else:
-                self._executor.submit_chunk(first.grant, partial(self._call_in_thread, chunk))
+                self._executor.submit_chunk(members, partial(self._call_in_thread, chunk))
         except Exception as error:  # noqa: BLE001  no thread can start; the other jobs must not wait forever
             chunk.error = error
             _end(chunk)

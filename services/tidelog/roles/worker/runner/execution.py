@@ -61,14 +61,14 @@ class HandlerExecutor:
         return CancelSignal()
 
     def create_chunk_task(
-        self, first: Grant, loop: asyncio.AbstractEventLoop, handler: Coroutine[Any, Any, T]
+        self, members: list[HandlerRun], loop: asyncio.AbstractEventLoop, handler: Coroutine[Any, Any, T]
     ) -> asyncio.Task[T]:
         """Start the async handler of a chunk. A worker runs it as if for the chunk's first job."""
-        return self.create_task(first, loop, handler)
+        return self.create_task(members[0].grant, loop, handler)
 
-    def submit_chunk(self, first: Grant, work: Work) -> None:
+    def submit_chunk(self, members: list[HandlerRun], work: Work) -> None:
         """As `create_chunk_task`, for a plain function."""
-        self.submit(first, work)
+        self.submit(members[0].grant, work)
 
     def count_chunks(self, grant: Grant, change: int) -> None:
         """Tell a harness that an attempt has joined a chunk (1), or has left one (-1)."""
