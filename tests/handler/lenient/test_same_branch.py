@@ -11,7 +11,7 @@ import anyio
 import pytest
 from tests.handler.lenient.test_steps import JOB, recorded, started
 
-from tidelog import App, GiveUp, JobContext, Snooze
+from tidelog import App, GiveUp, InvalidStep, JobContext, Snooze
 from tidelog.encryption import Encryption, Keys
 from tidelog.handler.durable.lenient import awaiting
 
@@ -543,7 +543,10 @@ async def test_an_attempt_that_has_ended_stops_although_it_awaits_a_queue(is_mis
         async def work() -> None:
             while True:
                 number = await queue.get()
-                await (ctx.step("twice", int) if is_misused else ctx.sleep(f"nap-{number}", 100))
+                if is_misused:
+                    await ctx.step("twice", asyncio.sleep, 0)  # a thread could outlast the short patience
+                else:
+                    await ctx.sleep(f"nap-{number}", 100)
                 queue.task_done()
 
         workers = [asyncio.create_task(work()) for _ in range(2)]
@@ -556,7 +559,7 @@ async def test_an_attempt_that_has_ended_stops_although_it_awaits_a_queue(is_mis
     async with await started(handler, timeout=timeout, patience=0.01) as h:
         await h.advance(600)
         assert h.job(JOB).state == ("DeadLettered" if is_misused else "Succeeded")
-        assert len(h.failures) == is_misused
+        assert [type(each.error) for each in h.failures] == [InvalidStep] * is_misused
 
 
 async def test_a_consumer_that_idles_does_not_make_the_attempt_time_out() -> None:

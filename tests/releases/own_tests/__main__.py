@@ -39,7 +39,7 @@ TESTED = {release.version: release for release in RELEASES[2:]}
 _INTERNAL = "left out: whole files, because their subject is internal"
 _HAS_PASSED = "not repeated: the same test has passed for a later release"
 _IN_TREE = "not repeated: this tree has the same test, which `.ci/run` runs"
-_MENDED = "not repeated: a later release has the same test without its race"
+_MENDED = "not repeated: a later release or this tree has the same test without its race"
 _SHARES = 3
 """The number of processes. Three keep two cores busy, although tests wait and the shares are uneven."""
 _PARSING = Lock()
