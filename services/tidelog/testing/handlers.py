@@ -345,7 +345,10 @@ class _VirtualCancelSignal(CancelSignal):
             self._woken.set()
 
     def _waiter(self) -> VirtualAttempt:
-        """The call for a chunk may wait for the signal of any of its jobs, also in a thread of its own."""
+        """The call for a chunk may wait for the signal of any of its jobs.
+
+        A thread that the handler has started has no `current_attempt`, and counts as the running call.
+        """
         if (call := self._attempt.call) is None:
             return self._attempt
         return current_attempt.get() or (self._attempt if call.is_over else call)
