@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 import time
 from types import SimpleNamespace
@@ -196,6 +198,30 @@ async def test_a_call_that_holds_the_interpreter_is_reported_with_its_handler(
             ):  # a busy host may give it too little CPU
                 await installation.until(await installation.client.enqueue(name), Succeeded)
     assert "held the interpreter lock for 0." in caplog.text
+
+
+STALL_IN_A_FORK = """
+import asyncio, os, time
+from tidelog.roles.worker.stalls import THREAD_PREFIX, StallWatch
+
+async def compute():
+    asyncio.current_task().set_name(THREAD_PREFIX + "compute")
+    watch = StallWatch(lease_seconds=0.3)
+    watch.check()
+    while time.thread_time() < 0.3:
+        pass
+    watch.check()
+
+if os.fork():
+    os.wait()
+else:
+    asyncio.run(compute())
+"""
+
+
+def test_a_forked_process_also_names_the_handler_that_holds_the_interpreter() -> None:
+    done = subprocess.run([sys.executable, "-c", STALL_IN_A_FORK], capture_output=True, text=True, timeout=60)
+    assert "The handler compute held the interpreter lock" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -114,8 +114,12 @@ def _cpu_by_thread() -> dict[threading.Thread, float]:
     ticks = os.sysconf("SC_CLK_TCK")
     cpu: dict[threading.Thread, float] = {}
     for thread in threading.enumerate():
+        file = Path(f"/proc/self/task/{thread.native_id}/stat")
         try:
-            stat = Path(f"/proc/self/task/{thread.native_id}/stat").read_text(encoding="utf-8")
+            # After a fork, Python may keep the id that this thread had in the parent.
+            if thread is threading.main_thread() and not file.exists():
+                file = Path(f"/proc/self/task/{os.getpid()}/stat")
+            stat = file.read_text(encoding="utf-8")
         except OSError:  # it has ended
             continue
         user, system = stat.rpartition(")")[2].split()[11:13]
