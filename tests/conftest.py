@@ -13,7 +13,17 @@ from typer.main import get_command
 
 pytest_plugins = [
     f"tests.plugins.{name}"
-    for name in ("isolation", "clock", "collection", "eager_tasks", "leaks", "needs", "seeds", "services")
+    for name in (
+        "isolation",
+        "clock",
+        "collection",
+        "eager_tasks",
+        "forks",
+        "leaks",
+        "needs",
+        "seeds",
+        "services",
+    )
 ]
 
 # A test should fail because of a change, not by chance or because the machine is busy.

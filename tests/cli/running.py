@@ -15,6 +15,7 @@ from typing import Any, Self
 
 import orjson
 import psutil
+from tests.plugins import forks
 from typer.testing import CliRunner, Result
 
 from tidelog.cli.commands import app
@@ -205,12 +206,12 @@ def begin(installation: Installation, wire_name: str, **payload: object) -> None
 
 
 class Process:
-    """A child process. The arguments are those of `Popen`.
+    """A child process. The options are those of `launch`.
 
     Its standard error goes to a file, so an assertion sees all that was written until then.
     """
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, launch: Callable[..., Any] = subprocess.Popen, **options: Any) -> None:
         self._file = TemporaryFile("ab+", buffering=0)  # noqa: SIM115  `__exit__` closes it
         self._written = b""
         self._lines_expected = 0
@@ -218,7 +219,7 @@ class Process:
         # A child inherits an ignored SIGINT, as in background jobs of a shell, but no handler.
         inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
-            self.popen = subprocess.Popen(**options, stderr=self._file)
+            self.popen = launch(**options, stderr=self._file)
         finally:
             signal.signal(signal.SIGINT, inherited)
 
@@ -227,10 +228,13 @@ class Process:
         cls, arguments: Sequence[str], folder: Path, variables: Mapping[str, str], module: str = "tidelog"
     ) -> Self:
         """Start `tidelog …` in that folder."""
+        words, environment = [module, *arguments], {**os.environ, **variables}
+        if module == "tidelog" and (server := forks.server_for(variables)):
+            return cls(server.start, words=words, folder=folder, variables=environment)
         return cls(
-            args=[sys.executable, "-m", module, *arguments],
+            args=[sys.executable, "-m", *words],
             cwd=folder,
-            env={**os.environ, **variables},
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             text=True,
