@@ -12,7 +12,6 @@ import gc
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tomllib
 from collections import ChainMap
@@ -20,10 +19,11 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import TemporaryDirectory, TemporaryFile, mkdtemp
 from threading import Lock
 from zlib import crc32
 
+from tests.providers.fork_server import ForkServer
 from tests.providers.programs import BIN
 from tests.releases.checkout import ROOT, extract
 from tests.releases.own_tests.imports import PACKAGES, follow_moves
@@ -44,6 +44,11 @@ _SHARES = 3
 """The number of processes. Three keep two cores busy, although tests wait and the shares are uneven."""
 _PARSING = Lock()
 """`ast.parse` of Python 3.11 is not safe in threads."""
+_MODULES = (
+    *("pytest", "hypothesis", "httpx", "jsonschema", "mcp", "psycopg", "sqlalchemy.ext.asyncio"),
+    *("tidelog.cli.commands", "tidelog.monitor.app", "tidelog.observer.faust", "tidelog.runtime.all_roles"),
+)
+"""The slowest imports of the tests. Each run of pytest is a fork of a process that has done them."""
 
 
 def _prepare(release: Release, folder: Path) -> None:
@@ -65,7 +70,18 @@ def _is_internal(file: str) -> bool:
     return any(fnmatch(file.removeprefix("tests/"), each) for each in DIFFERENCES["internal"])
 
 
-def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, str]) -> dict[str, str]:
+def _variables(temporary: Path) -> dict[str, str]:
+    return os.environ | {
+        "PYTHONPATH": str(HERE / "plugin"),
+        "PATH": os.pathsep.join([*os.get_exec_path(), str(BIN)]),  # a release would look in its own checkout
+        # Hypothesis takes seconds to fill its caches, so the releases share them.
+        "HYPOTHESIS_STORAGE_DIRECTORY": str(temporary / "hypothesis"),
+    }
+
+
+def _run(
+    server: ForkServer, folder: Path, options: list[str], files: list[str], spared: dict[str, str]
+) -> dict[str, str]:
     """The outcome of each test in the files, as `release_plugin.py` has saved it.
 
     `spared` has the outcomes of the tests, or whole test functions, that need not run.
@@ -74,21 +90,23 @@ def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, s
     plan = {"files": [file for file in files if not _is_internal(file)], "spared": spared}
     (exchange / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
     outcomes = exchange / "outcomes.json"
-    command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--exchange={exchange}"]
+    command = ["pytest", "-p", "release_plugin", f"--exchange={exchange}"]
     command += ["--continue-on-collection-errors", "--tb=short", "-W", "ignore::DeprecationWarning"]
     command += ["-W", "ignore:It looks like `register_random` was passed"]  # as in pyproject.toml
     command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
-    path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
-    environment = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
-    # Hypothesis takes seconds to fill its caches, so the releases share them.
-    environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(folder.parent / "hypothesis")
-    done = subprocess.run([*command, *options], cwd=folder, env=environment, capture_output=True, text=True)
-    if done.returncode not in (0, 1, 5) or not outcomes.exists():  # 5: the options select no test
-        return {"pytest": f"failed\n{done.stdout}{done.stderr}"}
+    with TemporaryFile("w+") as stderr:
+        run = server.start([*command, *options], folder, server.variables, stderr)
+        with run.stdout:
+            printed = run.stdout.read()
+        if run.wait() not in (0, 1, 5) or not outcomes.exists():  # 5: the options select no test
+            stderr.seek(0)
+            return {"pytest": f"failed\n{printed}{stderr.read()}"}
     return json.loads(outcomes.read_bytes()) | dict.fromkeys(filter(_is_internal, files), _INTERNAL)
 
 
-def _run_share(folders: list[Path], in_tree: set[str], share: int) -> dict[str, dict[str, str]]:
+def _run_share(
+    server: ForkServer, folders: list[Path], in_tree: set[str], share: int
+) -> dict[str, dict[str, str]]:
     """Run one share of each release's files, newest release first. A file that has moved keeps its share."""
     passed, results = PassedTests(), {}
     for folder in reversed(folders):
@@ -100,15 +118,16 @@ def _run_share(folders: list[Path], in_tree: set[str], share: int) -> dict[str, 
         spared |= {name: _IN_TREE for name, fingerprint in functions.items() if fingerprint in in_tree}
         spared |= {f"tests/{name}": _MENDED for name in DIFFERENCES["mended_later"].get(folder.name, [])}
         # To rewrite the assertions would take most of the time of the collection.
-        results[folder.name] = _run(folder, ["--assert=plain"], files, spared)
+        results[folder.name] = _run(server, folder, ["--assert=plain"], files, spared)
         passed.add(functions, results[folder.name])
     return results
 
 
-def _run_all(folders: list[Path]) -> dict[str, dict[str, str]]:
+def _run_all(server: ForkServer, folders: list[Path]) -> dict[str, dict[str, str]]:
     in_tree = set(fingerprints(ROOT, [file for file in _test_files(ROOT) if not _is_internal(file)]).values())
+    in_tree.update(conformance_cases(ROOT).values())
     with ThreadPoolExecutor(_SHARES) as threads:
-        shares = list(threads.map(partial(_run_share, folders, in_tree), range(_SHARES)))
+        shares = list(threads.map(partial(_run_share, server, folders, in_tree), range(_SHARES)))
     return {folder.name: dict(ChainMap(*(share[folder.name] for share in shares))) for folder in folders}
 
 
@@ -122,10 +141,12 @@ def main() -> int:
         folders = [Path(temporary, version) for version in versions]
         for folder in folders:
             _prepare(TESTED[folder.name], folder)
-        if options:
-            results = {folder.name: _run(folder, options, _test_files(folder), {}) for folder in folders}
-        else:
-            results = _run_all(folders)
+        # To rewrite assertions, pytest must be the first to import its plugins.
+        with ForkServer(() if options else _MODULES, _variables(Path(temporary))) as server:
+            if options:
+                results = {each.name: _run(server, each, options, _test_files(each), {}) for each in folders}
+            else:
+                results = _run_all(server, folders)
     found = []
     for version, outcomes in results.items():
         listed = DIFFERENCES.get(version, [])

@@ -8,9 +8,11 @@ from __future__ import annotations
 import gc
 import json
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
+import typer.testing
 from moved_modules import with_current_paths
 
 NEEDS_SERVER = "left out: they need a server"
@@ -72,6 +74,7 @@ def pytest_configure(config):
     gc.set_threshold(50_000)  # imports create many objects, and little garbage
     sys.addaudithook(_refuse_servers)
     pytest.MonkeyPatch.setattr = _patch
+    typer.testing._get_command = cache(typer.testing._get_command)  # noqa: SLF001  as in `tests/conftest.py`
 
 
 def pytest_ignore_collect(collection_path, config):
