@@ -39,7 +39,8 @@ def _from_conda_forge(name: str, package: str) -> None:
 _INSTALLERS: dict[str, Callable[[], None]] = {
     "java": partial(install, "default-jre-headless"),
     "mvn": partial(install, "maven"),
-    **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "chromium", "postgresql")},
+    **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "postgresql")},
+    "chromium": partial(install, "chromium-headless-shell"),
     "promtool": _extract_promtool,
     "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),
     "kubectl": partial(_from_conda_forge, "kubectl", "kubernetes-client"),
