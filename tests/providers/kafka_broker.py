@@ -108,7 +108,8 @@ class JavaBroker(Broker):
     """A process of this machine.
 
     Args:
-        folder: for its files, which are not deleted. `kafka.log` is the broker's own log.
+        folder: for its files, which are not deleted. `kafka.log` is the broker's own log, and `data` may
+            have the records of an earlier broker.
         of_cluster: the settings of a broker that is one of several, with its listeners and `cluster.id`.
 
     Attributes:
@@ -138,7 +139,8 @@ class JavaBroker(Broker):
                 properties[name] += f",SECURED://{self.secured.address}"
             properties["listener.security.protocol.map"] += ",SECURED:SASL_SSL"
         self._properties.write_text("".join(f"{name}={value}\n" for name, value in properties.items()))
-        self._format(cluster_id)
+        if not (folder / "data").exists():
+            self._format(cluster_id)
 
     def pause(self) -> None:
         process = self._signal(signal.SIGSTOP)

@@ -6,7 +6,6 @@ topic ids, and Tidelog refuses to continue on such a copy.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,11 +27,10 @@ _KEEP_EVERYTHING = {
 def running_broker(folder: Path, stored: Path | None = None) -> Iterator[JavaBroker]:
     """Its data is in `folder/data`, where the folder `stored` is moved to."""
     folder.mkdir()
+    if stored is not None:
+        stored.rename(folder / "data")
     broker = JavaBroker(folder, single_broker(*free_ports(2)) | _KEEP_EVERYTHING)
     try:
-        if stored is not None:
-            shutil.rmtree(folder / "data")
-            stored.rename(folder / "data")
         broker.start()
         yield broker
     finally:
