@@ -3,7 +3,7 @@
 # or the system's build of that version if the first one was built without optimizations.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
+.PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs prepare kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -13,6 +13,9 @@ export PYTHON
 export UV_CACHE_DIR ?= $(CURDIR)/.cache/uv
 # Many containers set this. Each process that a test starts would then compile all its imports again.
 unexport PYTHONDONTWRITEBYTECODE
+
+# In CI, these commands take the CPU time that the tests beside them leave.
+WHEN_IDLE := nice -n 19
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -31,7 +34,7 @@ lock: $(READY) ## Update requirements-dev.txt, the exact versions in .venv
 check: $(READY) ## Lint, formatting, types and the import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	$(WHEN_IDLE) $(BIN)/mypy
 	$(BIN)/lint-imports
 
 lowest: $(READY) ## Install the lowest versions that pyproject.toml allows and try them, and run the main path on Postgres 14
@@ -69,6 +72,10 @@ test-all: ## Run all that CI runs, and also test-long, lowest and newest
 
 programs: $(READY) ## Install the missing programs of the tests, with apt as root and with micromamba; ARGS="java mvn"
 	@$(BIN)/python -m tests.providers $(ARGS)
+
+prepare: $(READY) ## Download the Kafka broker and compile the tests, which each process of the first run would do
+	@$(WHEN_IDLE) $(BIN)/python -c "from tests.providers.kafka_jars import jars; jars()"
+	@$(WHEN_IDLE) $(BIN)/python -m pytest --collect-only -q | tail -n 1
 
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out
 	@$(BIN)/python -m tests.providers.kafka_broker

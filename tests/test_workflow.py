@@ -22,7 +22,7 @@ def test_it_has_all_targets_and_all_supported_pythons():
     always, weekly = (jobs[name]["strategy"]["matrix"] for name in ("make", "weekly"))
     assert always["python"] == re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     stages = re.findall(r"make((?: [a-z][a-z-]*)+)", (ROOT / ".ci/run").read_text())
-    assert {"programs", *always["target"]} == set(" ".join(stages).split())
+    assert {"programs", "prepare", *always["target"]} == set(" ".join(stages).split())
     [everything] = re.findall(r"test-all:.*\n.* -j1 (.*)", (ROOT / "Makefile").read_text())
     assert always["target"] + weekly["target"] == everything.split()
 
