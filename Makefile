@@ -14,8 +14,8 @@ export UV_CACHE_DIR ?= $(CURDIR)/.cache/uv
 # Many containers set this. Each process that a test starts would then compile all its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# In CI, these commands take the CPU time that the tests beside them leave.
-WHEN_IDLE := nice -n 19
+# CI sets this to `nice`, so that some commands take only the CPU time that the tests beside them leave.
+WHEN_IDLE :=
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -74,7 +74,7 @@ programs: $(READY) ## Install the missing programs of the tests, with apt as roo
 	@$(BIN)/python -m tests.providers $(ARGS)
 
 prepare: $(READY) ## Download the Kafka broker and compile the tests, which each process of the first run would do
-	@$(WHEN_IDLE) $(BIN)/python -c "from tests.providers.kafka_jars import jars; jars()"
+	@$(BIN)/python -c "from tests.providers.kafka_jars import jars; jars()"
 	@$(WHEN_IDLE) $(BIN)/python -m pytest --collect-only -q | tail -n 1
 
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out

@@ -17,6 +17,7 @@ from threading import Thread
 from typing import Final
 
 from playwright.sync_api import Page, sync_playwright
+from tests.providers import programs
 
 # ruff: noqa: S603  it runs only our own commands
 
@@ -73,7 +74,7 @@ def sign_in_link(process: subprocess.Popen[str]) -> str:
     return link
 
 
-def take_steps(chromium: str | None) -> None:
+def take_steps(chromium: str) -> None:
     """Run an order of the application in the tests until it waits for its approval, and take its picture."""
     with TemporaryDirectory() as folder, sync_playwright() as playwright:
         Path(folder).chmod(0o755)  # as root, Postgres runs as another user
@@ -95,7 +96,7 @@ def take_steps(chromium: str | None) -> None:
                 process.terminate()
 
 
-def take_incident(chromium: str | None) -> None:
+def take_incident(chromium: str) -> None:
     """Start the demonstration, and take its pictures."""
     with (
         subprocess.Popen(
@@ -133,6 +134,6 @@ def take_incident(chromium: str | None) -> None:
 
 
 if __name__ == "__main__":
-    executable = os.environ.get("TIDELOG_TEST_BROWSER") or shutil.which("chromium")
+    executable = programs.chromium()
     take_incident(executable)
     take_steps(executable)

@@ -15,7 +15,6 @@ from typing import Any, Self
 
 import orjson
 import psutil
-from tests.plugins import forks
 from typer.testing import CliRunner, Result
 
 from tidelog.cli.commands import app
@@ -223,13 +222,17 @@ class Process:
         finally:
             signal.signal(signal.SIGINT, inherited)
 
+    @staticmethod
+    def server_for(_variables: Mapping[str, str]) -> Any:
+        """The server that forks a command with these variables, if any. A plugin of pytest replaces this."""
+
     @classmethod
     def start(
         cls, arguments: Sequence[str], folder: Path, variables: Mapping[str, str], module: str = "tidelog"
     ) -> Self:
         """Start `tidelog …` in that folder."""
         words, environment = [module, *arguments], {**os.environ, **variables}
-        if module == "tidelog" and (server := forks.server_for(variables)):
+        if module == "tidelog" and (server := cls.server_for(variables)):
             return cls(server.start, words=words, folder=folder, variables=environment)
         return cls(
             args=[sys.executable, "-m", *words],

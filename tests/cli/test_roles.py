@@ -105,6 +105,7 @@ app = App(lifespan=lifespan)
 """
 
 
+@pytest.mark.new_interpreters
 def test_up_logs_json_returns_late_jobs_and_leaves_the_lifespan_while_the_engine_runs(installation) -> None:
     """Jobs are returned even if their handler ignores its cancellation."""
     (installation.folder / "shop.py").write_text(SHOP.replace("app = App()\n", LIFESPAN), encoding="utf-8")

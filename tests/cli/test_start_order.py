@@ -37,6 +37,7 @@ def test_roles_start_before_init(embedded: Installation, kafka: Broker | GivenBr
             role.stop()
 
 
+@pytest.mark.new_interpreters
 def test_a_missing_log_is_named_once_and_a_signal_ends_the_wait(embedded: Installation) -> None:
     with ExitStack() as stack:
         for role in start_all(embedded.having(log=NO_BROKER), stack):
@@ -57,6 +58,7 @@ def test_a_projector_waits_for_postgres(installation: Installation) -> None:
         assert "s3cret" not in "".join(projector.said)
 
 
+@pytest.mark.new_interpreters
 def test_other_commands_do_not_wait(embedded: Installation) -> None:
     for command in (["init"], ["enqueue", "greet"], ["up", "shop:app"]):
         with embedded.having(log=NO_BROKER).start(*command) as process:

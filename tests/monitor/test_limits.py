@@ -18,6 +18,8 @@ from tests.monitor.conftest import Site
 from tidelog.monitor.app import monitor_app
 from tidelog.settings import Settings
 
+pytestmark = pytest.mark.new_interpreters  # a fork would share some of its memory
+
 MB = 1024 * 1024
 MOST_MEMORY = 150 * MB
 """Above what the monitor has after its first requests."""

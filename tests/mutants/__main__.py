@@ -53,8 +53,9 @@ def main() -> int:
     from tests.mutants.plugin import Mutating  # only now, since it imports the product
 
     os.environ["CI"] = "1"  # Hypothesis then has no deadlines, and remembers no examples.
-    arguments = ["-qq", "-s", "-m", "not long", "--timeout=0", "--basetemp=temporary", *options.tests]
-    return pytest.main(arguments, plugins=[Mutating(options)])
+    arguments = ["-qq", "-s", "-m", "not long", "--timeout=0", "--basetemp=temporary"]
+    arguments += ["-p", "no:tests.plugins.forks"]  # a test that starts a process is left out
+    return pytest.main([*arguments, *options.tests], plugins=[Mutating(options)])
 
 
 def _copy(selection: list[str]) -> Path:

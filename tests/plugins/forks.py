@@ -1,8 +1,7 @@
 """Lets `Process.start` fork the command `tidelog` from a server that has done its imports.
 
-A test that sets a variable other than a setting gets a new interpreter, because Python or a library may read
-the variable at the start. The pages of the manual and the demonstration set one, so they cover the imports of
-the commands. Long tests get new interpreters, too.
+Long tests and those with the marker `new_interpreters` get no forks. Neither does a command with a variable
+other than a setting, because Python or a library may read that variable at the start.
 """
 
 from __future__ import annotations
@@ -10,8 +9,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator, Mapping
+from unittest.mock import patch
 
 import pytest
+from tests.cli.running import Process
 from tests.providers.fork_server import ForkServer
 
 _MODULES = (
@@ -20,32 +21,23 @@ _MODULES = (
     "tidelog.admin.move",
     "tidelog.log.kafka.log",
     "tidelog.metrics.serving",
-    "typer._adapters",
 )
 """What the roles import. The dashboard would bring OpenTelemetry along, which clients then use."""
 _READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*")
-
-_server: ForkServer | None = None
-_is_long = False
-
-
-def server_for(variables: Mapping[str, str]) -> ForkServer | None:
-    """The server, if a fork can stand in for a new interpreter that gets these further variables."""
-    if _server is None or _is_long:
-        return None
-    changed = {**dict(os.environ.items() ^ _server.variables.items()), **variables}
-    return _server if all(map(_READ_AFTER_IMPORTS.fullmatch, changed)) else None
-
-
-@pytest.fixture(scope="session", autouse=True)
-def run_fork_server() -> Iterator[None]:
-    global _server
-    with ForkServer(_MODULES, os.environ) as _server:
-        yield
-    _server = None
+_MAY_FORK = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    global _is_long
-    _is_long = item.get_closest_marker("long") is not None
+    item.config.stash[_MAY_FORK] = not any(map(item.get_closest_marker, ("long", "new_interpreters")))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def run_fork_server(pytestconfig: pytest.Config) -> Iterator[None]:
+    def server_for(variables: Mapping[str, str]) -> ForkServer | None:
+        changed = {**dict(os.environ.items() ^ server.variables.items()), **variables}
+        may_fork = pytestconfig.stash[_MAY_FORK] and all(map(_READ_AFTER_IMPORTS.fullmatch, changed))
+        return server if may_fork else None
+
+    with ForkServer(_MODULES, os.environ) as server, patch.object(Process, "server_for", server_for):
+        yield

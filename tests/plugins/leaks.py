@@ -5,7 +5,7 @@ Everything else must end with the running test. Garbage is collected after each 
 unclosed file or a coroutine that was never awaited reaches the right test, too.
 
 It misses a process that has neither its parent nor its inherited environment, and the warnings of garbage
-that was still in use when its test ended.
+that was still in use when its test ended. A process of the fork server shows only by its socket.
 """
 
 from __future__ import annotations

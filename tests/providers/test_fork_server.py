@@ -65,3 +65,9 @@ def test_a_command_is_a_fork_unless_it_has_a_variable_other_than_a_setting(tmp_p
         assert isinstance(process.popen, subprocess.Popen) != is_fork
         assert process.end() == 0
         assert process.output().startswith("tidelog ")
+
+
+@pytest.mark.new_interpreters
+def test_a_marker_asks_for_new_interpreters(tmp_path):
+    with Process.start(["--version"], tmp_path, {}) as process:
+        assert isinstance(process.popen, subprocess.Popen)

@@ -94,6 +94,7 @@ def _run(
     command += ["--continue-on-collection-errors", "--tb=short", "-W", "ignore::DeprecationWarning"]
     command += ["-W", "ignore:It looks like `register_random` was passed"]  # as in pyproject.toml
     command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
+    command += ["-p", "no:tests.plugins.forks"]  # `release_plugin.py` would not notice a forked command
     with TemporaryFile("w+") as stderr:
         run = server.start([*command, *options], folder, server.variables, stderr)
         with run.stdout:
