@@ -130,6 +130,17 @@ def test_a_test_runs_again_unless_the_same_code_has_passed(tmp_path, old, new, r
     assert spared == ([] if runs_again else ["tests/shop/test_pay.py::test_pay[5]"])
 
 
+@pytest.mark.parametrize(("name", "counts"), [("Process", False), ("Installation", True)])
+def test_a_helper_that_only_starts_processes_does_not_count(tmp_path, name, counts):
+    def fingerprint(release):
+        (folder := tmp_path / release / "tests/cli").mkdir(parents=True)
+        (folder / "running.py").write_text(f"class {name}: {release!r}")
+        (folder / "test_up.py").write_text(f"from tests.cli.running import {name}\ndef test_up(): {name}")
+        return fingerprints(tmp_path / release, ["tests/cli/test_up.py"])
+
+    assert (fingerprint("earlier") != fingerprint("later")) == counts
+
+
 def test_a_conformance_case_runs_again_unless_the_same_json_has_passed(tmp_path):
     def cases_of(release, **exits):
         (folder := tmp_path / release / "tests/cases").mkdir(parents=True)

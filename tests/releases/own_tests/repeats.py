@@ -5,7 +5,8 @@ names, directly or through others. It also covers whatever their modules do when
 that may read other files of its release has no fingerprint, and always runs. The exception is a conformance
 case, which is recognized by its JSON.
 
-The top `tests/conftest.py` does not count, because it only provides servers and keeps tests apart.
+The top `tests/conftest.py` does not count, because it only provides servers and keeps tests apart. Neither
+do the helpers in `_PROVIDES`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,10 @@ _READS_FILES = re.compile(
     r"__file__|rootpath|rootdir|\b(tests|bench|scripts)(\.\w|/| import)|[\"'](docs|deploy)[/\"']"
 )
 _REGISTERS_NOTHING = re.compile(r"(pytest\.fixture|dataclass|(async)?contextmanager|cache)\b(?!.*autouse)")
+_PROVIDES = re.compile(
+    r"tests/(providers/.*|cli/running\.py:(Process|wait_until|\w*SECONDS)|monitor/conftest\.py:[Ss]ite)"
+)
+"""The helpers that only start servers and processes, or wait for them."""
 _SLOW = "@pytest.mark.slow"
 """It only decides which stage of `.ci/run` runs a test."""
 _ON_IMPORT, _EVERYTHING = "<on import>", "*"
@@ -97,7 +102,7 @@ def _fingerprint(folder: Path, scopes: list[Path], test: str) -> str | None:
     pending = [*((scope, _ON_IMPORT) for scope in scopes), (scopes[0], test)]
     while pending:
         file, name = pending.pop()
-        if (file, name) in seen:
+        if (file, name) in seen or _PROVIDES.fullmatch(f"{file.relative_to(folder)}:{name}"):
             continue
         seen.add((file, name))
         statements = _statements(folder, file).get(name, ())
