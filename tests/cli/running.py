@@ -223,8 +223,8 @@ class Process:
             signal.signal(signal.SIGINT, inherited)
 
     @staticmethod
-    def server_for(_variables: Mapping[str, str]) -> Any:
-        """The server that forks a command with these variables, if any. A plugin of pytest replaces this."""
+    def server_for(_environment: Mapping[str, str]) -> Any:
+        """The server that forks a command in this environment, if any. A plugin of pytest replaces this."""
 
     @classmethod
     def start(
@@ -232,7 +232,7 @@ class Process:
     ) -> Self:
         """Start `tidelog …` in that folder."""
         words, environment = [module, *arguments], {**os.environ, **variables}
-        if module == "tidelog" and (server := cls.server_for(variables)):
+        if module == "tidelog" and (server := cls.server_for(environment)):
             return cls(server.start, words=words, folder=folder, variables=environment)
         return cls(
             args=[sys.executable, "-m", *words],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.cli.running import SHOP, Installation
 
 TAKEOVERS = """
@@ -33,6 +34,7 @@ def report_takeovers(installation: Installation, patience: float = 3_600) -> Non
     (installation.folder / "shop.py").write_text(SHOP + TAKEOVERS.format(patience=patience), encoding="utf-8")
 
 
+@pytest.mark.new_interpreters
 def test_up_is_up_when_its_engine_serves_or_stands_by(embedded: Installation) -> None:
     installation = embedded.having(partitions="1")
     report_takeovers(installation)

@@ -1,7 +1,7 @@
 """Lets `Process.start` fork the command `tidelog` from a server that has done its imports.
 
-Long tests and those with the marker `new_interpreters` get no forks. Neither does a command with a variable
-other than a setting, because Python or a library may read that variable at the start.
+Long tests and those with the marker `new_interpreters` get no forks. Neither does a command with a changed
+variable that is not one of ours, because Python or a library may read that variable at the start.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ _MODULES = (
     "tidelog.runtime.all_roles",
     "tidelog.admin.move",
     "tidelog.log.kafka.log",
-    "tidelog.metrics.serving",
+    "tidelog.monitor.app",
 )
-"""What the roles import. The dashboard would bring OpenTelemetry along, which clients then use."""
+"""What `tidelog up` imports."""
 _READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*")
 _MAY_FORK = pytest.StashKey[bool]()
 
@@ -34,8 +34,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def run_fork_server(pytestconfig: pytest.Config) -> Iterator[None]:
-    def server_for(variables: Mapping[str, str]) -> ForkServer | None:
-        changed = {**dict(os.environ.items() ^ server.variables.items()), **variables}
+    def server_for(environment: Mapping[str, str]) -> ForkServer | None:
+        changed = dict(environment.items() ^ server.variables.items())
         may_fork = pytestconfig.stash[_MAY_FORK] and all(map(_READ_AFTER_IMPORTS.fullmatch, changed))
         return server if may_fork else None
 

@@ -22,10 +22,10 @@ from tidelog import (
 )
 from tidelog.encryption import Encryption, Keys
 
-IS_NEW = "DEPLOYED" in os.environ
+IS_NEW = "TESTS_DEPLOYED" in os.environ
 app = App(
-    edition=2 if "EDITION_2" in os.environ else 1,
-    encryption=Encryption(Keys({"one": bytes(range(32))})) if "ENCRYPTED" in os.environ else None,
+    edition=2 if "TESTS_EDITION_2" in os.environ else 1,
+    encryption=Encryption(Keys({"one": bytes(range(32))})) if "TESTS_ENCRYPTED" in os.environ else None,
 )
 
 
@@ -184,7 +184,7 @@ async def escrow(ctx: StrictContext) -> None:
 
 @app.job("grows", version=2 if IS_NEW else 1)
 async def grows(ctx: StrictContext) -> None:
-    if IS_NEW and (ctx.first_version >= 2 or "GUARDED" not in os.environ):
+    if IS_NEW and (ctx.first_version >= 2 or "TESTS_GUARDED" not in os.environ):
         await ctx.step("check", effect, ctx, "check")
     await ctx.on_cancel("charge", replace(unbook.job("charge", ""), queue=ctx.queue))
     await escrow(ctx)

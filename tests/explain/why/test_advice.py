@@ -77,9 +77,8 @@ class Queue:
         if self.worker is not None:
             self.worker.signal(signal.SIGTERM)
             assert self.worker.end() == 0
-        release = replace(
-            self.installation, variables={**self.installation.variables, **dict.fromkeys(variables, "1")}
-        )
+        changes = {f"TESTS_{name}": "1" for name in variables}
+        release = replace(self.installation, variables={**self.installation.variables, **changes})
         command = ("worker", "shop:app", "--queues", self.name, "--quarantine-after", "0")
         self.worker = self.stack.enter_context(release.start(*command))
 
