@@ -55,7 +55,6 @@ def test_page(
 
 
 @pytest.mark.main_path
-@pytest.mark.new_interpreters
 def test_the_readme_on_postgres(postgres_dsn: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     *blocks, _on_kafka = blocks_of(README)
     with Page(tmp_path, postgres_dsn, monkeypatch) as running:
@@ -64,7 +63,6 @@ def test_the_readme_on_postgres(postgres_dsn: str, tmp_path: Path, monkeypatch: 
         running.end()
 
 
-@pytest.mark.new_interpreters
 def test_the_readme_on_kafka(
     kafka: Broker | GivenBroker, postgres_dsn: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

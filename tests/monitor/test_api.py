@@ -9,6 +9,7 @@ from typing import Any
 import httpx
 import orjson
 import pytest
+from tests.cli.running import wait_until
 from tests.monitor.conftest import Browse, Site
 
 from tidelog.monitor.security.access import AccessFile, Scope
@@ -240,7 +241,11 @@ def test_the_state_of_the_installation(site: Site, api: httpx.Client) -> None:
         "log",
         "queues",
     }
-    assert {each["observer"] for each in api.get("/api/v1/observers").json()["observers"]} >= {"watch"}
+    # The observers and the worker may join after the dashboard has started.
+    wait_until(
+        lambda: "watch" in {each["observer"] for each in api.get("/api/v1/observers").json()["observers"]}
+    )
+    wait_until(lambda: api.get("/api/v1/workers").json()["workers"])
     [worker] = api.get("/api/v1/workers").json()["workers"]
     assert (worker["slots"], "greetings" in worker["queues"]) == (10, True)
     partitions = api.get("/api/v1/partitions").json()["partitions"]

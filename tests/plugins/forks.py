@@ -22,7 +22,7 @@ _MODULES = (
     "tidelog.log.kafka.log",
     "tidelog.monitor.app",
 )
-"""What `tidelog up` imports."""
+"""The slowest imports of the roles and the dashboard."""
 _READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*")
 _MAY_FORK = pytest.StashKey[bool]()
 

@@ -60,8 +60,8 @@ def test_forks_run_at_the_same_time_with_random_numbers_of_their_own(server, tmp
 
 
 @pytest.mark.parametrize(("variable", "is_fork"), [("TIDELOG_PARTITIONS", True), ("PYTHONHASHSEED", False)])
-def test_a_command_is_a_fork_unless_it_has_a_variable_other_than_a_setting(tmp_path, variable, is_fork):
-    with Process.start(["--version"], tmp_path, {variable: "7"}) as process:
+def test_a_command_is_a_fork_unless_it_changes_a_foreign_variable(tmp_path, variable, is_fork):
+    with Process.start(["--version"], tmp_path, {variable: "713"}) as process:
         assert isinstance(process.popen, subprocess.Popen) != is_fork
         assert process.end() == 0
         assert process.output().startswith("tidelog ")

@@ -72,18 +72,11 @@ def _is_internal(file: str) -> bool:
 
 
 def _variables(temporary: Path, seeds: str) -> dict[str, str]:
-    return (
-        (SOME_SEEDS if seeds == "some" else {})
-        | os.environ
-        | {
-            "PYTHONPATH": str(HERE / "plugin"),
-            "PATH": os.pathsep.join(
-                [*os.get_exec_path(), str(BIN)]
-            ),  # a release would look in its own checkout
-            # Hypothesis takes seconds to fill its caches, so the releases share them.
-            "HYPOTHESIS_STORAGE_DIRECTORY": str(temporary / "hypothesis"),
-        }
-    )
+    path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
+    variables = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
+    # Hypothesis takes seconds to fill its caches, so the releases share them.
+    variables["HYPOTHESIS_STORAGE_DIRECTORY"] = str(temporary / "hypothesis")
+    return SOME_SEEDS | variables if seeds == "some" else variables
 
 
 def _run(
