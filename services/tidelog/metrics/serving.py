@@ -193,7 +193,7 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
         registry = CollectorRegistry()
         registry.register(_ROLES)
         MultiProcessCollector(registry, str(processes))
-    name_role(role)
+    _ROLES.role = role  # the application may have imported the dashboard, which names a role too
     metrics = make_wsgi_app(registry)
 
     def respond(environ: WSGIEnvironment, start_response: StartResponse) -> Any:
