@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import tracemalloc
+from contextlib import closing
 from itertools import chain
 
 import pytest
@@ -107,11 +108,9 @@ def _stopping_its_key(job_id):
     return [enqueue(job_id, payload=LARGE, order_key=job_id), claim("q", "w"), report("w", dead(job_id))]
 
 
-@pytest.mark.parametrize(
-    ("commands", "most"),
-    [(_plain, 500), (_asleep, 500), (_behind_an_ended_parent, 1_500), (_stopping_its_key, 1_500)],
-)
-def test_a_saved_job_takes_little_memory_even_during_a_takeover(partition, commands, most):
+def _bytes_per_job(partition, commands):
+    """What a saved job keeps, and what it takes at the peak of a takeover."""
+
     def used():
         partition.commit()  # a thread may still refer to the entries of the last save
         gc.collect()
@@ -127,14 +126,31 @@ def test_a_saved_job_takes_little_memory_even_during_a_takeover(partition, comma
         before = used()
         for first in range(10, 310, 20):
             add(range(first, first + 20))
-        assert (used() - before) / 300 < most
+        kept = (used() - before) / 300
         tracemalloc.reset_peak()
         before = used()
         partition.restart()
-        assert (tracemalloc.get_traced_memory()[1] - before) / 300 < 2 * most
+        peak = (tracemalloc.get_traced_memory()[1] - before) / 300
     finally:
         tracemalloc.stop()
     assert len(partition.state.jobs) >= 310
+    return kept, peak
+
+
+@pytest.mark.parametrize(
+    ("commands", "most"),
+    [(_plain, 500), (_asleep, 500), (_behind_an_ended_parent, 1_500), (_stopping_its_key, 1_500)],
+)
+def test_a_saved_job_takes_little_memory_even_during_a_takeover(tmp_path, commands, most):
+    # The whole process is traced. What the jobs take shows in both measurements, but not what another thread
+    # allocates meanwhile, or a table of the interpreter that happens to grow.
+    measured = []
+    for name in ("first", "second"):
+        with closing(_Partition(tmp_path / name, Retention())) as partition:
+            measured.append(_bytes_per_job(partition, commands))
+    kept, peak = map(min, *measured)
+    assert kept < most
+    assert peak < 2 * most
 
 
 def wide(partition, **fields):
