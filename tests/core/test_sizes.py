@@ -108,7 +108,7 @@ def _stopping_its_key(job_id):
     return [enqueue(job_id, payload=LARGE, order_key=job_id), claim("q", "w"), report("w", dead(job_id))]
 
 
-def _bytes_per_job(partition, commands):
+def _bytes_per_job(partition, commands, prefix):
     """What a saved job keeps, and what it takes at the peak of a takeover."""
 
     def used():
@@ -117,7 +117,7 @@ def _bytes_per_job(partition, commands):
         return tracemalloc.get_traced_memory()[0]
 
     def add(numbers):
-        partition.do_all(chain.from_iterable(commands(f"q/{number}") for number in numbers))
+        partition.do_all(chain.from_iterable(commands(f"q/{prefix}{number}") for number in numbers))
 
     add(range(10))  # fills the caches of the decoders
     partition.restart()
@@ -145,9 +145,9 @@ def test_a_saved_job_takes_little_memory_even_during_a_takeover(tmp_path, comman
     # The whole process is traced. What the jobs take shows in both measurements, but not what another thread
     # allocates meanwhile, or a table of the interpreter that happens to grow.
     measured = []
-    for name in ("first", "second"):
-        with closing(_Partition(tmp_path / name, Retention())) as partition:
-            measured.append(_bytes_per_job(partition, commands))
+    for prefix in "ab":  # with the same ids, a cache would fill only once
+        with closing(_Partition(tmp_path / prefix, Retention())) as partition:
+            measured.append(_bytes_per_job(partition, commands, prefix))
     kept, peak = map(min, *measured)
     assert kept < most
     assert peak < 2 * most
