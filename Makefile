@@ -16,7 +16,6 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # CI sets this to `nice`, so that some commands take only the CPU time that the tests beside them leave.
 WHEN_IDLE :=
-SEEDS := some
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -47,12 +46,14 @@ django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PY
 newest: $(READY) ## Run all of make test, and the tutorial, on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
 	@scripts/check-newest $(VENV) .cache/newest $(ARGS)
 
-compatible: $(READY) ## Run the tests of earlier releases against this tree; SEEDS=all; ARGS="--release 0.3.0 -k steps"
-	@$(BIN)/python -m tests.releases.own_tests --seeds $(SEEDS) $(ARGS)
+compatible: $(READY) ## Run the tests of earlier releases against this tree; ARGS="--release 0.3.0 -k steps"
+	@$(BIN)/python -m tests.releases.own_tests $(ARGS)
 
 # Three processes keep two cores busy while tests wait.
 PROCESSES := 3
 PYTEST = $(BIN)/python -m pytest --dist worksteal --one-broker
+
+SEEDS := some
 
 test: $(READY) ## Run the quick tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
 	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and not slow and (main_path or not system)" $(ARGS)

@@ -13,8 +13,6 @@ import pytest
 from hypothesis import is_hypothesis_test, settings
 
 _STEP = 5
-SOME_SEEDS = {"TIDELOG_TEST_STRICT_SEEDS": "6"}
-"""With fewer seeds, too few jobs have the outcomes that the tests of generated strict handlers count."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -23,7 +21,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("seeds") == "some":
-        os.environ.update(SOME_SEEDS | os.environ)
+        # With fewer seeds, too few jobs have the outcomes that these tests count.
+        os.environ.setdefault("TIDELOG_TEST_STRICT_SEEDS", "6")
 
 
 @pytest.fixture

@@ -23,7 +23,6 @@ from tempfile import TemporaryDirectory, TemporaryFile, mkdtemp
 from threading import Lock
 from zlib import crc32
 
-from tests.plugins.seeds import SOME_SEEDS
 from tests.providers.fork_server import ForkServer
 from tests.providers.programs import BIN
 from tests.releases.checkout import ROOT, extract
@@ -71,12 +70,13 @@ def _is_internal(file: str) -> bool:
     return any(fnmatch(file.removeprefix("tests/"), each) for each in DIFFERENCES["internal"])
 
 
-def _variables(temporary: Path, seeds: str) -> dict[str, str]:
-    path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
-    variables = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
-    # Hypothesis takes seconds to fill its caches, so the releases share them.
-    variables["HYPOTHESIS_STORAGE_DIRECTORY"] = str(temporary / "hypothesis")
-    return SOME_SEEDS | variables if seeds == "some" else variables
+def _variables(temporary: Path) -> dict[str, str]:
+    return os.environ | {
+        "PYTHONPATH": str(HERE / "plugin"),
+        "PATH": os.pathsep.join([*os.get_exec_path(), str(BIN)]),  # a release would look in its own checkout
+        # Hypothesis takes seconds to fill its caches, so the releases share them.
+        "HYPOTHESIS_STORAGE_DIRECTORY": str(temporary / "hypothesis"),
+    }
 
 
 def _run(
@@ -135,9 +135,6 @@ def _run_all(server: ForkServer, folders: list[Path]) -> dict[str, dict[str, str
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make compatible", description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", choices=TESTED, help="default: each")
-    parser.add_argument(
-        "--seeds", choices=("all", "some"), default="all", help="of generated strict handlers"
-    )
     given, options = parser.parse_known_args()
     gc.disable()  # it would visit the syntax trees again and again
     versions = [given.release] if given.release else list(TESTED)
@@ -146,7 +143,7 @@ def main() -> int:
         for folder in folders:
             _prepare(TESTED[folder.name], folder)
         # To rewrite assertions, pytest must be the first to import its plugins.
-        with ForkServer(() if options else _MODULES, _variables(Path(temporary), given.seeds)) as server:
+        with ForkServer(() if options else _MODULES, _variables(Path(temporary))) as server:
             if options:
                 results = {each.name: _run(server, each, options, _test_files(each), {}) for each in folders}
             else:
