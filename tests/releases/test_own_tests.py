@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 
 import pytest
-from tests.releases.checkout import extract
+from tests.releases.checkout import ROOT, extract
 from tests.releases.own_tests.imports import follow_moves
 from tests.releases.own_tests.repeats import PassedTests, conformance_cases, fingerprints
 from tests.releases.own_tests.verdict import problems
@@ -33,6 +36,17 @@ def test_exactly_the_tests_that_fail_must_be_listed(outcome, differences, proble
 
 def test_a_run_without_tests_fails():
     assert list(problems({}, [], is_whole=True)) == ["No test has passed."]
+
+
+def test_a_release_does_not_look_for_its_browser(tmp_path):
+    """It knows other programs than the one that `make programs` installs."""
+    (tmp_path / "plan.json").write_text(json.dumps({"files": ["test_old.py"], "spared": {}}))
+    (tmp_path / "test_old.py").write_text("def test_page(chromium): pass")
+    command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--exchange={tmp_path}"]
+    plugins = {"PYTHONPATH": f"{ROOT}/tests/releases/own_tests/plugin", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run(command, cwd=tmp_path, env=os.environ | plugins, timeout=120, check=False)
+    outcomes = json.loads((tmp_path / "outcomes.json").read_text())
+    assert outcomes == {"test_old.py::test_page": "left out: they need a server"}
 
 
 def test_only_imports_of_internal_names_follow_a_move(tmp_path):

@@ -19,7 +19,8 @@ NEEDS_SERVER = "left out: they need a server"
 STARTS_COMMAND = "left out: they start `tidelog` as a process, which may start a server"
 IS_LONG = "left out: they are marked as long"
 USES_INTERNALS = "left out: they use an internal name that is gone"
-_SERVERS = {"kafka", "postgres_server"}
+_SERVERS = {"chromium", "kafka", "postgres_server"}
+"""A browser is only used on a running installation."""
 
 _plan: dict = {}
 _outcomes: dict[str, str] = {}
