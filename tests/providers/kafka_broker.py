@@ -57,6 +57,8 @@ _PROPERTIES = {
     "transaction.state.log.num.partitions": "4",
     "share.coordinator.state.topic.replication.factor": "1",
     "share.coordinator.state.topic.min.isr": "1",
+    # The cleaner clears this buffer for each partition that it compacts. The default is 128 MB.
+    "log.cleaner.dedupe.buffer.size": "16777216",
     # A broker that gets no CPU time for this long fences itself, and unloads its coordinators. After a kill,
     # it waits until its old session has ended.
     "broker.session.timeout.ms": "6000",
