@@ -39,7 +39,7 @@ TESTED = {release.version: release for release in RELEASES[2:]}
 _INTERNAL = "left out: whole files, because their subject is internal"
 _HAS_PASSED = "not repeated: the same test has passed for a later release"
 _IN_TREE = "not repeated: this tree has the same test, which `.ci/run` runs"
-_REVISED = "not repeated: a later release or this tree has a revised copy with the same assertions"
+_LISTED = "not repeated: a later release or this tree has a copy with the same cases and assertions"
 _SHARES = 3
 """The number of processes. Three keep two cores busy, although tests wait and the shares are uneven."""
 _PARSING = Lock()
@@ -117,7 +117,7 @@ def _run_share(
         functions |= conformance_cases(folder)
         spared = dict.fromkeys(passed.among(functions), _HAS_PASSED)
         spared |= {name: _IN_TREE for name, fingerprint in functions.items() if fingerprint in in_tree}
-        spared |= {f"tests/{name}": _REVISED for name in DIFFERENCES["revised_later"].get(folder.name, [])}
+        spared |= {f"tests/{name}": _LISTED for name in DIFFERENCES["repeated_later"].get(folder.name, [])}
         # To rewrite the assertions would take most of the time of the collection.
         results[folder.name] = _run(server, folder, ["--assert=plain"], files, spared)
         passed.add(functions, results[folder.name])
