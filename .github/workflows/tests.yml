@@ -39,7 +39,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - if: startsWith(matrix.target, 'test') || matrix.target == 'newest'
+      - if: startsWith(matrix.target, 'test') || matrix.target == 'compatible' || matrix.target == 'newest'
         run: make programs
       - run: make ${{ matrix.target }} SEEDS=all
         env:
