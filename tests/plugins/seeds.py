@@ -21,7 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("seeds") == "some":
-        # With fewer seeds, too few jobs have the outcomes that these tests count.
+        # With fewer seeds, too few jobs have the outcomes that the tests of strict handlers count.
         os.environ.setdefault("TIDELOG_TEST_STRICT_SEEDS", "6")
 
 

@@ -1,8 +1,8 @@
 """Runs the tests that each release had for its public interface against this tree, from 0.3.0 on.
 
 A test that fails is a bug, unless `differences.toml` explains it. A test is not repeated if this tree still
-has it, or if it has passed for a later release. Other arguments go to pytest. With any of them, such as `-q`,
-each selected test runs, and assertions show their values.
+has it, if it has passed for a later release, or if that file lists it as a repeat. Other arguments go to
+pytest. With any of them, such as `-q`, each selected test runs, and assertions show their values.
 """
 
 from __future__ import annotations
