@@ -11,9 +11,11 @@ import shutil
 import subprocess
 import sys
 from base64 import b64decode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from threading import Thread
 from typing import Final
 
 from playwright.sync_api import Page, sync_playwright
@@ -66,12 +68,21 @@ def save(page: Page, name: str, max_height: int) -> None:
     (FOLDER / f"{name}.webp").write_bytes(b64decode(picture["data"]))
 
 
-def sign_in_link(process: subprocess.Popen[str]) -> str:
-    """Read the log of a process up to the link of its dashboard."""
-    lines = iter(process.stderr or ())
-    link = next(filter(None, (re.search(r"Dashboard: (\S+)", line) for line in lines)))[1]
-    Thread(target=list, args=[lines], daemon=True).start()  # a full pipe would stop the process
-    return link
+@contextmanager
+def running(*arguments: str, folder: str | None = None) -> Iterator[str]:
+    """Run a command that serves the dashboard, and yield its sign-in link."""
+    command, env = [*TIDELOG, *arguments], {**os.environ, "USER": "ann"}
+    with (
+        subprocess.Popen(command, cwd=folder, env=env, stderr=subprocess.PIPE, text=True) as process,
+        ThreadPoolExecutor(1) as reader,  # it reads to the end before the pipe is closed
+    ):
+        try:
+            lines = iter(process.stderr or ())
+            link = next(filter(None, (re.search(r"Dashboard: (\S+)", line) for line in lines)))[1]
+            reader.submit(list, lines)  # a full pipe would stop the process
+            yield link
+        finally:
+            process.terminate()
 
 
 def take_steps(chromium: str) -> None:
@@ -79,58 +90,41 @@ def take_steps(chromium: str) -> None:
     with TemporaryDirectory() as folder, sync_playwright() as playwright:
         Path(folder).chmod(0o755)  # as root, Postgres runs as another user
         shutil.copy(ROOT / "tests" / "monitor" / "durable_shop.py", Path(folder) / "shop.py")
-        up, env = [*TIDELOG, "up", "shop:app"], {**os.environ, "USER": "ann"}
-        with subprocess.Popen(up, cwd=folder, env=env, stderr=subprocess.PIPE, text=True) as process:
-            try:
-                link = sign_in_link(process)
-                order = ["fulfil", "--queue", "orders", "--key", "7", "--payload", '{"order": 7}']
-                subprocess.run([*TIDELOG, "enqueue", *order], cwd=folder, check=True)
-                page = playwright.chromium.launch(executable_path=chromium).new_page(
-                    base_url=link.partition("/sign-in")[0], viewport={"width": WIDTH, "height": MAX_HEIGHT}
-                )
-                page.goto(link)
-                page.goto("/jobs/orders/7")
-                page.get_by_text("The handler waits for the signal").wait_for()
-                save(page, "steps", 630)
-            finally:
-                process.terminate()
+        with running("up", "shop:app", folder=folder) as link:
+            order = ["fulfil", "--queue", "orders", "--key", "7", "--payload", '{"order": 7}']
+            subprocess.run([*TIDELOG, "enqueue", *order], cwd=folder, check=True)
+            page = playwright.chromium.launch(executable_path=chromium).new_page(
+                base_url=link.partition("/sign-in")[0], viewport={"width": WIDTH, "height": MAX_HEIGHT}
+            )
+            page.goto(link)
+            page.goto("/jobs/orders/7")
+            page.get_by_text("The handler waits for the signal").wait_for()
+            save(page, "steps", 630)
 
 
 def take_incident(chromium: str) -> None:
     """Start the demonstration, and take its pictures."""
-    with (
-        subprocess.Popen(
-            [*TIDELOG, "demo", "--incident"],
-            env={**os.environ, "USER": "ann"},
-            stderr=subprocess.PIPE,
-            text=True,
-        ) as demo,
-        sync_playwright() as playwright,
-    ):
-        try:
-            link = sign_in_link(demo)
-            browser = playwright.chromium.launch(executable_path=chromium)
-            page = browser.new_page(base_url=link.partition("/sign-in")[0])
-            page.goto(link)
-            page.get_by_text("Job type send-mail").wait_for(timeout=60_000)  # the last problem that is found
-            for name, path in PICTURES.items():
-                path, _, start = path.partition(" > ")
-                max_height = TALLER.get(name, MAX_HEIGHT)
-                page.set_viewport_size({"width": WIDTH, "height": max_height})
-                page.goto(path)
-                if start:
-                    page.goto(page.locator(f"main a[href^='{start}']").first.get_attribute("href") or "")
-                if page.locator("main[hx-swap]").count():  # it has live updates
-                    page.locator("#freshness").wait_for()
-                if name == "queue":
-                    page.locator("#what-if [name=limit]").fill("3")
-                    page.get_by_role("button", name="Simulate").click()
-                    page.locator("#what-if-answer table").wait_for()
-                page.wait_for_function("() => !document.querySelector('#why:empty, .time-spent:empty')")
-                save(page, name, max_height)
-            browser.close()
-        finally:
-            demo.terminate()
+    with running("demo", "--incident") as link, sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium)
+        page = browser.new_page(base_url=link.partition("/sign-in")[0])
+        page.goto(link)
+        page.get_by_text("Job type send-mail").wait_for(timeout=60_000)  # the last problem that is found
+        for name, path in PICTURES.items():
+            path, _, start = path.partition(" > ")
+            max_height = TALLER.get(name, MAX_HEIGHT)
+            page.set_viewport_size({"width": WIDTH, "height": max_height})
+            page.goto(path)
+            if start:
+                page.goto(page.locator(f"main a[href^='{start}']").first.get_attribute("href") or "")
+            if page.locator("main[hx-swap]").count():  # it has live updates
+                page.locator("#freshness").wait_for()
+            if name == "queue":
+                page.locator("#what-if [name=limit]").fill("3")
+                page.get_by_role("button", name="Simulate").click()
+                page.locator("#what-if-answer table").wait_for()
+            page.wait_for_function("() => !document.querySelector('#why:empty, .time-spent:empty')")
+            save(page, name, max_height)
+        browser.close()
 
 
 if __name__ == "__main__":
