@@ -91,9 +91,9 @@ class Release:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
 
-    def restore_stores(self, log_address: str, folder: Path) -> None:
+    def restore_stores(self, log_address: str, folder: Path, file: str = "stores.json.gz") -> None:
         """Restore the engine's stores as if they were saved now, from this log. Older ones are not used."""
-        for name, entries in self.json("stores.json.gz").items():
+        for name, entries in self.json(file).items():
             path = folder / ".tidelog/store" / name
             path.parent.mkdir(parents=True, exist_ok=True)
             with closing(Rdict(str(path), Options(raw_mode=True))) as store:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections import Counter
+from contextlib import closing
 from datetime import UTC, datetime
 
 import asyncpg
 import pytest
+from rocksdict import Options, Rdict
 from tests.cli.running import Installation, wait_until
-from tests.releases import sagas, studio, travel, vault
+from tests.releases import library, sagas, studio, travel, vault
 from tests.releases.checkout import ROOT
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations
 
@@ -387,3 +389,49 @@ def test_stored_undos_run_once_in_order_and_lost_commands_are_repeated(release, 
     ]
     assert {key: [step for job_id, step in ran if job_id == f"sagas/{key}"] for key in expected} == expected
     assert len(ran) == sum(map(len, expected.values()))
+
+
+@pytest.mark.parametrize("stores", ["stores.json.gz", "standby.json.gz"])
+@pytest.mark.parametrize("release", RELEASES[7:], ids=str)
+def test_cold_jobs_and_failed_jobs_of_chunks_finish_from_the_stores_of_either_engine(
+    release, installation, postgres_dsn, stores
+):
+    """Each of the two engines has stored half of the partitions as their owner, and half as their standby."""
+    unfinished = library.LOST | library.RETRIED | library.BACKLOG
+    folder = installation.folder / ".tidelog/store"
+
+    async def restore_stores():
+        shutil.rmtree(folder)
+        async with await open_log(postgres_dsn) as log:
+            release.restore_stores(log.address, installation.folder, stores)
+
+    def open_stores():
+        for path in folder.iterdir():
+            with closing(Rdict(str(path), Options(raw_mode=True))) as store:
+                yield store
+
+    async def finish():
+        async with App(Settings(postgres=postgres_dsn)).client() as client:
+            await client.requeue("library/lost", timeout=60)
+            for key in library.RETRIED:
+                await client.reschedule(f"library/{key}")
+            await client.resume_queue("library")
+            return {key: await client.wait(f"library/{key}", 60) for key in unfinished}
+
+    asyncio.run(restore_stores())
+    for store in open_stores():
+        store[b"!"] = b"gone if an engine reads the partition again from its start"
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    assert installation.run("init").exit_code == 0
+    with installation.start("up", "tests.releases.library:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        ended = asyncio.run(finish())
+        process.stop()
+
+    assert {key: job.output_value for key, job in ended.items()} == {
+        key: text.upper() for key, text in unfinished.items()
+    }
+    assert {key for key, job in ended.items() if job.attempt == 2} >= library.RETRIED.keys()
+    assert lines(installation.folder / "steps.txt") == {f"library/{key}:index": 1 for key in unfinished}
+    assert [b"!" in store for store in open_stores()] == [True] * 12

@@ -27,6 +27,7 @@ import tidelog
 APP = "tests.releases.shop:app"
 TIDELOG = [sys.executable, "-m", "tests.releases.recording.anonymous"]
 IS_FIRST_RELEASE = not hasattr(tidelog, "Workflow")
+HAS_STANDBYS = hasattr(tidelog.Settings(), "standby_copies")
 SECONDS = 120
 
 
@@ -272,6 +273,38 @@ async def use_what_came_with_0_7_0():
             await until_jobs_wait(client, "sagas/waiting", "sagas/past-pivot", "sagas/undoing")
 
 
+async def use_what_came_with_0_8_0():
+    """Failed jobs of chunks, and a backlog. The next engine finds them in its store, so they are cold."""
+    from tests.releases import library
+
+    async def enqueue(books):
+        jobs = [tidelog.NewJob(library.index.job(text), key=key) for key, text in books.items()]
+        return await client.enqueue_many(jobs, timeout=SECONDS)
+
+    with running("engine"), running("worker", "tests.releases.library:app"):
+        async with library.app.client() as client:
+            for job_id in await enqueue(library.SHELVED | library.LOST):
+                await client.wait(job_id, SECONDS)
+            for job_id in await enqueue(library.RETRIED):
+                await until_attempted(client, job_id, "Scheduled")
+            await client.pause_queue("library")
+            await enqueue(library.BACKLOG)
+
+
+async def until_both_engines_have_all_partitions(dsn):
+    """Each engine owns half of the partitions, and has copies of the others."""
+
+    async def are_ready():
+        rows = await postgres.fetch("SELECT partitions, copies FROM tidelog_log.members WHERE copies <> ''")
+        return [(len(row["partitions"]), len(json.loads(row["copies"])["ready"])) for row in rows] == [
+            (6, 12)
+        ] * 2
+
+    postgres = await asyncpg.connect(dsn)
+    await until(are_ready)
+    await postgres.close()
+
+
 async def lose_the_end_of_the_log(dsn):
     """The log returns to a backup, so a rebuild saves a cancellation and a signal in `lost_changes`."""
     from tests.releases.sagas import app, book
@@ -343,6 +376,8 @@ async def build(dsn):
         roles.enter_context(running("projector"))
         if not IS_FIRST_RELEASE:
             await let_a_job_expire()
+        if HAS_STANDBYS:
+            await use_what_came_with_0_8_0()
         engine = roles.enter_context(running("engine"))
         worker = roles.enter_context(
             running("worker", APP, "--queues", "billing,mail", "--lease-seconds", "30", *quarantine)
@@ -368,8 +403,13 @@ async def build(dsn):
             await leave_jobs_waiting(client)
             if not IS_FIRST_RELEASE:
                 await use_what_came_with_0_2_0(client)
+            if HAS_STANDBYS:
+                standby = roles.enter_context(running("engine", TIDELOG_STORE=".tidelog/standby"))
+                await until_both_engines_have_all_partitions(dsn)
             await until_attempted(client, await client.enqueue(hang.job(), key="leased"), "Leased")
             worker.kill()
+            if HAS_STANDBYS:
+                standby.kill()  # so that the consumer group still lists its copies
             engine.terminate()
             engine.wait(SECONDS)
             await client.send(echo.job(text="sent"), key="sent")
@@ -460,6 +500,8 @@ def main(target):
         save(target / "sqlite.sql.gz", dump_sqlite(".tidelog/log.db"))
     else:
         save(target / "stores.json.gz", dump_stores(Path(".tidelog/store")))
+    if HAS_STANDBYS:
+        save(target / "standby.json.gz", dump_stores(Path(".tidelog/standby")))
     save(target / "installation.json", json.dumps(said, indent=1, ensure_ascii=False) + "\n")
 
 
