@@ -6,6 +6,7 @@ import asyncio
 from datetime import timedelta
 
 import pytest
+from tests.roles.worker.installation import running_installation
 
 from tidelog import (
     App,
@@ -14,6 +15,7 @@ from tidelog import (
     JobChanged,
     JobContext,
     NewJob,
+    NotCancellable,
     NotPausable,
     NotPaused,
     NotPurgeable,
@@ -97,6 +99,49 @@ async def test_a_unique_key_rejects_or_replaces() -> None:
         await h.advance(10)
         assert h.assert_state(first, "Cancelled").terminal_cause == "replaced-by:default/3"
     assert ran == ["4"]
+
+
+def change(key: str, **options) -> NewJob:
+    return NewJob(work.job(), key=key, unique_key="save", on_conflict="replace", delay=5, **options)
+
+
+@pytest.mark.parametrize("method", ["enqueue_many", "send_many"])
+@pytest.mark.parametrize("place", range(3))
+async def test_a_list_keeps_its_newest_change_although_an_older_one_has_a_parent(method, place) -> None:
+    async with Harness(app, schedules=False) as h:
+        jobs = [change("old", parents=["default/parent"]), change("new")]
+        jobs.insert(place, NewJob(work.job(), key="parent"))
+        await getattr(h.client, method)(jobs)
+        await h.run_until_idle()
+    assert ran == ["parent", "new"]
+
+
+async def test_a_list_keeps_its_newest_change_although_an_older_one_waits_for_another_partition() -> None:
+    async with running_installation() as installation:  # the harness delivers messages at once
+        client = installation.client
+        parents = [await client.enqueue(work.job(), queue=queue) for queue in "abcd"]
+        old, new = await client.enqueue_many([change("old", parents=parents), change("new")])
+        await client.cancel(new)
+        with pytest.raises(NotCancellable):
+            await client.cancel(old)
+
+
+async def test_a_change_that_is_sent_later_is_not_overtaken_by_its_members() -> None:
+    async with Harness(app, schedules=False) as h:
+        first = [NewJob(work.job(), key="parent"), change("old", parents=["default/parent"])]
+        member = NewJob(work.job(), key="member", member_of="default/new")
+        await h.enqueue_many([*first, change("new", batch=True), member])
+        await h.client.close_batch("default/new")
+        await h.run_until_idle()
+    assert ran == ["parent", "member", "new"]
+
+
+async def test_a_change_is_still_sent_after_its_parent_that_is_a_later_change() -> None:
+    async with Harness(app, schedules=False) as h:
+        child = change("child", parents=["default/parent"], mode="OnAnyTerminal")
+        await h.enqueue_many([child, change("parent")])
+        await h.run_until_idle()
+    assert ran == ["child"]
 
 
 async def test_a_job_runs_when_a_parent_has_failed() -> None:

@@ -11,7 +11,7 @@ from typing import Final
 
 from tidelog.core.state.checkpoint import outlasts_checkpoint
 from tidelog.core.state.cold import AnyJob
-from tidelog.core.state.entities import Job
+from tidelog.core.state.entities import Job, Replacement
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL
 from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.partition import PartitionState
@@ -154,6 +154,11 @@ def _create_job(state: PartitionState, event: Enqueued) -> None:
         _set_parents(state, job, event.parents)
     index_job(state, queue, job)
     if not job.state.is_terminal:
+        if job.unique_key is not None:
+            for older in queue.holders(job.unique_key):
+                if type(older) is Job and older.state is LEASED:
+                    older.replacement = Replacement(job_id=job.job_id, half_done_too=job.replaces_half_done)
+                    state.jobs.changed[older.job_id] = None
         index_live_job(state, job)
     if event.member_of is not None:
         batch = state.jobs.whole(event.member_of)
@@ -231,6 +236,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
     """Make an ended job live again."""
     job.purge_requested = job.is_abandoned = False
+    job.replacement = None
     state.cascades.pop(job.job_id, None)  # the remaining dependents wait for its next end
     # A job that was created as Cancelled may still have a signal deadline.
     job.signal_deadline = None

@@ -496,3 +496,18 @@ async def test_a_queue_is_named_if_an_earlier_release_has_orphaned_it(
     term = await take_over(house.log, house.topics, Partition(0), 2, Retention())
     await term.close()
     assert (f"of the queue {queue}, which belongs to another partition" in caplog.text) is is_orphaned
+
+
+async def test_a_replaced_job_does_not_come_back_after_a_crash(house: House) -> None:
+    debounced = {"unique_key": "k", "on_conflict": "Replace"}
+    async with at_work(await house.engine()) as task:
+        await house.ask(enqueue("q/old", command_id="1", **debounced))
+        await house.ask(claim("q", "slow", command_id="2"))
+        await house.ask(enqueue("q/new", command_id="3", **debounced))
+        await house.ask(claim("q", "fast", command_id="4"))
+        await house.ask(report("fast", success("q/new"), command_id="5"))
+        await killed(task)
+    house.clock.advance(3_600)
+    async with house.running():
+        assert (await house.ask(cancel("q/old", command_id="6")))["result"] == "NotCancellable"
+    assert (await house.transitions())[-1]["terminal_cause"] == "replaced-by:q/new"

@@ -30,8 +30,9 @@ from tidelog.client.sending.tracing import send_span
 from tidelog.log.port import LogUnavailable, OutcomeUnknown
 from tidelog.util.formatting import plural
 from tidelog_events.errors import TidelogError
+from tidelog_events.identity import JobId, queue_of
 from tidelog_events.replies import EnqueueReply, Reply, Result
-from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_events.states import REQUEUEABLE_STATES, OnConflict
 
 _YIELD_INTERVAL: Final = 500
 """How many jobs are checked or encoded before other tasks on the event loop can run."""
@@ -149,7 +150,7 @@ async def _submit_in_order(
         by_id.setdefault(job.job_id, job)
     if len({job.command_id for job in by_id.values()}) < len(by_id):
         raise ValueError("two jobs have the same command_id; omit it for a random one")
-    in_order = generations(by_id)
+    in_order = _in_order_of_changes(by_id, generations(by_id))
     if together:
         in_order = [[job for generation in in_order for job in generation]]
     results: Results = {}
@@ -201,6 +202,39 @@ def generations(by_id: Mapping[str, JobT]) -> list[list[JobT]]:
         ready = sorter.get_ready()
         ordered.append([by_id[job_id] for job_id in sorted(ready, key=position.__getitem__)])
         sorter.done(*ready)
+    return ordered
+
+
+def _in_order_of_changes(by_id: Mapping[str, NewJob], by_parents: list[list[NewJob]]) -> list[list[NewJob]]:
+    """Move jobs to later generations, so that none is replaced by a job that comes before it in the list.
+
+    Dependents and members move with them. If a job depends on its own replacement, only the parents count.
+    """
+    if not any(job.parents and job.command().unique_key is not None for job in by_id.values()):
+        return by_parents
+    gaps: dict[str, dict[str, int]] = {}
+    """For each job, the jobs that it follows, and by how many generations."""
+    newest: dict[tuple[str, str], NewJob] = {}
+    for job_id, job in by_id.items():
+        command, follows = job.command(), gaps.setdefault(job_id, {})
+        if command.member_of in gaps:
+            follows[command.member_of] = 0
+        if command.unique_key is not None and command.on_conflict is not OnConflict.REJECT:
+            if (older := newest.get((job.queue, command.unique_key))) is not None:
+                # A job takes its key only when other partitions have replied about its parents.
+                others = set(older.parents).difference(job.parents)
+                follows[older.job_id] = any(queue_of(JobId(parent)) != job.queue for parent in others)
+            newest[job.queue, command.unique_key] = job
+        follows.update((parent, 1) for parent in job.parents if parent in by_id)
+    numbers: dict[str, int] = {}
+    try:
+        for job_id in TopologicalSorter(gaps).static_order():
+            numbers[job_id] = max((numbers[other] + gap for other, gap in gaps[job_id].items()), default=0)
+    except CycleError:
+        return by_parents
+    ordered: list[list[NewJob]] = [[] for _ in range(max(numbers.values()) + 1)]
+    for job_id, job in by_id.items():
+        ordered[numbers[job_id]].append(job)
     return ordered
 
 

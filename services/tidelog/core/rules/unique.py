@@ -24,7 +24,7 @@ def replace_waiting(decision: Decision, holders: list[AnyJob], new: JobId, *, ha
 
 
 def yield_to_newer(decision: Decision, job: Job) -> None:
-    """Replace a job that waits for another attempt, if a newer live job has its key.
+    """Replace a job that waits for another attempt, if a newer job has taken its key.
 
     The caller resolves its dependents.
     """
@@ -33,6 +33,8 @@ def yield_to_newer(decision: Decision, job: Job) -> None:
     newest = next(reversed(decision.state.queue(job.queue).unique[job.unique_key]))
     if newest != job.job_id:
         _replace(decision, job, newest, half_done_too=decision.state.jobs.whole(newest).replaces_half_done)
+    elif job.replacement is not None:  # the newer job has ended
+        _replace(decision, job, job.replacement.job_id, half_done_too=job.replacement.half_done_too)
 
 
 def _replace(decision: Decision, job: Job, new: JobId, *, half_done_too: bool) -> None:

@@ -80,6 +80,13 @@ class Table(dict[K, V], Generic[K, V]):
         self.changed: dict[K, None] = {}
 
 
+class Replacement(Message):
+    """A newer job that has taken the unique key of a running one, and whether it replaces half-done jobs."""
+
+    job_id: JobId
+    half_done_too: bool = False
+
+
 class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     """A `JobRecord` with the fields that only the engine needs.
 
@@ -103,6 +110,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
             each member after that event.
         is_abandoned: whether its caller has asked for its cancellation.
         replaces_half_done: whether it also replaces the half-done jobs with its unique key.
+        replacement: the newest job that took its unique key while it ran. That job may have ended since.
         journal: its steps, cursor and waits; None if it has never had any.
         lost_leases: how many of its leases have expired in a row.
     """
@@ -129,6 +137,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     is_abandoned: bool = False
     replaces_half_done: bool = False
     lost_leases: int = 0
+    replacement: Replacement | None = None
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
