@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -13,6 +14,7 @@ from tests.cli.running import wait_until
 from tests.monitor.conftest import Browse, Site
 
 from tidelog.monitor.security.access import AccessFile, Scope
+from tidelog_projections.projection import Projection
 
 LATER = {"wire_name": "greet", "due_time": "2100-01-01T00:00:00Z"}
 
@@ -359,6 +361,35 @@ def test_an_array_of_jobs_is_enqueued_completely_or_not_at_all(api: httpx.Client
     refused = api.post("/api/v1/jobs", json=[{**LATER, "job_id": "arrays-1/none"}, {"wire_name": 1}])
     assert refused.status_code == 422
     assert api.get("/api/v1/jobs/arrays-1/none").status_code == 404
+
+
+@pytest.mark.parametrize("case", ["generated", "chosen", "forgotten"])
+def test_another_array_under_a_used_key_is_refused(site: Site, api: httpx.Client, case: str) -> None:
+    def post(payload: int) -> httpx.Response:
+        ids = [{"job_id": f"default/reused-{number}"} if case == "chosen" else {} for number in range(2)]
+        jobs = [{**LATER, "payload": payload, **each} for each in ids]
+        return api.post("/api/v1/jobs", json=jobs, headers={"Idempotency-Key": case})
+
+    async def forget_keys() -> None:
+        async with await Projection.connect(site.installation.variables["TIDELOG_POSTGRES"]) as projection:
+            await projection.postgres.run(lambda c: c.execute("DELETE FROM tidelog.idempotency_keys"))
+
+    first = post(1)
+    if case == "forgotten":  # as after a day
+        asyncio.run(forget_keys())
+    other = post(2)
+    assert (other.status_code, other.json()["result"]) == (422, "Duplicate")
+    again = post(1)
+    assert (first.status_code, again.status_code) == (200, 200)
+    assert [reply["result"] for reply in again.json()["replies"]] == ["Ok", "Ok"]
+
+
+def test_an_array_with_existing_jobs_is_no_reuse_of_its_key(api: httpx.Client) -> None:
+    old, new = ({**LATER, "job_id": f"default/existing-{number}"} for number in range(2))
+    assert api.post("/api/v1/jobs", json=old).status_code == 201
+    for jobs, results in [([old], ["Duplicate"])] * 2 + [([old, new], ["Duplicate", "Ok"])] * 2:
+        response = api.post("/api/v1/jobs", json=jobs, headers={"Idempotency-Key": "existing"})
+        assert [reply["result"] for reply in response.json()["replies"]] == results
 
 
 def test_no_bulk_action_drops_a_filter(site: Site, api: httpx.Client) -> None:

@@ -221,15 +221,23 @@ async def enqueue(
         jobs.append(await connections.prepared(job))
         await asyncio.sleep(0)  # other requests are served in between
     keys: IdempotencyKeys = request.app.state.idempotency_keys
-    key_digest = _digest(access.name, key or "")
-    ids = (str(job.job_id) for job in jobs)
-    is_first_use = key is not None and await keys.reserve(key_digest, _digest(*ids))
+    uses: dict[str, str] = {}
+    if key is not None:
+        uses[_digest(access.name, key)] = _digest(*(str(job.job_id) for job in jobs))
+        if items is not None:  # in an array, a `Duplicate` may also be a job that existed before the key
+            uses[_digest(access.name, key, "array")] = digest
+    first_uses: list[str] = []
     is_rejected = False  # not after a timeout, since the jobs may exist then
     try:
+        for use, value in uses.items():
+            if await keys.reserve(use, value):
+                first_uses.append(use)
         if items is None:
             return reply_response(await submit(connections, jobs[0]), 201)
         replies = await (await connections.client()).execute_enqueues(jobs) if jobs else []
         is_rejected = all(reply.result is not Result.OK for reply in replies)
+        if key is not None and is_rejected:
+            _refuse_reuse(access, key, replies)
         return json_response({"replies": replies}, 200, {POSITION: _positions(replies)})
     except (CommandRefused, Problem, BatchTooLarge, RecordTooLarge) as error:
         is_rejected = True
@@ -237,8 +245,16 @@ async def enqueue(
             raise Problem(422, f"{REUSED} {error}", result=error.result) from None
         raise
     finally:
-        if is_first_use and is_rejected:
-            await keys.release(key_digest)
+        for use in first_uses if is_rejected else ():
+            await keys.release(use)
+
+
+def _refuse_reuse(access: Access, key: str, replies: Sequence[Reply]) -> None:
+    """Raise `Problem` if another request has created a job whose id comes from this Idempotency-Key."""
+    for index, reply in enumerate(replies):
+        taken = reply.job_id if isinstance(reply, EnqueueReply) and reply.state is not None else None
+        if taken is not None and taken.endswith(f"/{_digest(access.name, key, str(index))}"):
+            raise Problem(422, REUSED, result=Result.DUPLICATE)
 
 
 def _enqueue_fields(access: Access, job: Json, key: str | None, index: int, digest: str) -> dict[str, Json]:

@@ -1,4 +1,4 @@
-"""Refuses an Idempotency-Key that was used for jobs with other ids, such as those of another queue.
+"""Refuses an Idempotency-Key that was used for jobs with other ids, or for another array.
 
 Engines recognise a repeated request by the ids of its jobs, and need nothing from here. So while Postgres
 does not respond, jobs are enqueued without this check.
@@ -46,7 +46,7 @@ class IdempotencyKeys:
         """
         found = await self._run(lambda connection: idempotency.reserve(connection, key, jobs))
         if found is not None and found.jobs_digest != jobs:
-            raise Problem(422, f"{REUSED} That one had other queues or job ids.", result=Result.DUPLICATE)
+            raise Problem(422, f"{REUSED} That one had other jobs or job ids.", result=Result.DUPLICATE)
         return found is not None and found.is_new
 
     async def release(self, key: str) -> None:
