@@ -325,7 +325,12 @@ async def workers(as_json: JsonOption = False) -> None:
 
 async def rebuild(
     force: Annotated[
-        bool, typer.Option("--force", help="Replace tables that have jobs, even if the log never had one.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Replace the tables even if the log never had a job, or is an incomplete copy that an"
+            " interrupted move or restore has left.",
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
