@@ -79,5 +79,6 @@ class StateReader:
             async for events in parts:
                 count += len(events)
                 for event in events:
-                    collect_deferred(found, event)
+                    if isinstance(event, JobEvent):
+                        collect_deferred(found, event)
         return DeferredEvents(list(chain.from_iterable(found.values())), max(len(wanted) - count, 0))

@@ -7,6 +7,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from tidelog.log.port import Isolation, LogUnavailable, Record, TopicPartition
 from tidelog_events.codec import Undecodable, decode_transition
 
@@ -59,9 +61,15 @@ async def scan(
         await reader.close()
 
 
+class UnknownEvent(msgspec.Struct):
+    """An event of a type that only a later release knows."""
+
+    sequence: int
+
+
 async def scan_events(
     log: Log, source: TopicPartition, wanted: range
-) -> AsyncGenerator[list[Transition], None]:
+) -> AsyncGenerator[list[Transition | UnknownEvent], None]:
     """Yield the events of a partition whose sequences are in a range, as far as the log still has them.
 
     Raises:
@@ -90,7 +98,7 @@ async def _find_event(log: Log, source: TopicPartition, sequence: int, end: int)
     distance = missing = 1
     while end - distance > start and missing > 0:
         async with aclosing(_scan_events(log, source, end - distance, end)) as parts:
-            events: list[Transition] = await anext(parts, [])
+            events: list[Transition | UnknownEvent] = await anext(parts, [])
         missing = events[0].sequence - sequence if events else 1
         if missing > 0:
             distance = max(distance + missing, 2 * distance)
@@ -99,18 +107,23 @@ async def _find_event(log: Log, source: TopicPartition, sequence: int, end: int)
 
 async def _scan_events(
     log: Log, source: TopicPartition, begin: int, end: int
-) -> AsyncGenerator[list[Transition], None]:
+) -> AsyncGenerator[list[Transition | UnknownEvent], None]:
     async with aclosing(scan(log, source, end, begin=begin)) as parts:
         async for records, _ in parts:
-            if events := [event for record in records if (event := event_in(record)) is not None]:
+            if events := [event for record in records if (event := _any_event_in(record)) is not None]:
                 yield events
+
+
+def _any_event_in(record: Record) -> Transition | UnknownEvent | None:
+    with suppress(Undecodable, msgspec.ValidationError):
+        return decode_transition(record.value) or msgspec.json.decode(record.value or b"", type=UnknownEvent)
+    return None
 
 
 def event_in(record: Record) -> Transition | None:
     """The event in a record. None if it has none, or if this release does not know its type."""
-    with suppress(Undecodable):
-        return decode_transition(record.value)
-    return None
+    event = _any_event_in(record)
+    return None if isinstance(event, UnknownEvent) else event
 
 
 async def newest_values(log: Log, source: TopicPartition, end: int) -> dict[str, bytes]:

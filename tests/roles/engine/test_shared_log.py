@@ -10,10 +10,11 @@ from uuid import uuid4
 
 import pytest
 from tests.at_work import at_work
-from tests.core.playing import enqueue, pause, time_of
+from tests.core.playing import claim, enqueue, pause, time_of
 from tests.log.conformance.cluster import read_to_end
 from tests.log.memory import MemoryLog, MemoryStore
 from tests.roles.engine.house import House, eventually
+from tests.roles.engine.test_takeover import killed
 
 from tidelog.core.changelog import POSITION_KEY, saved_position
 from tidelog.inspection.origin import ForeignState
@@ -197,3 +198,23 @@ async def run_engine(house):
 async def test_a_partition_that_was_added_is_not_served(used):
     with pytest.raises(ForeignState, match="the installation was created with 1"):
         await used.processor(used.log, 1).serve()
+
+
+@pytest.mark.parametrize(("written", "lost"), [(b'"of_a_later_release"', 0), (b"7", 1)])
+async def test_an_event_of_an_unknown_type_is_not_lost_but_an_unreadable_one_is(
+    house, broker, caplog, written, lost
+):
+    async with at_work(await house.engine()) as task:
+        await house.ask(enqueue("q/a", command_id="1"))
+        await house.ask(pause("other", command_id="2"))
+        await house.ask(enqueue("q/b", command_id="3"))
+        await killed(task)
+    topic = house.topics.transitions
+    events = await read_to_end(house.log, topic)
+    await broker.cut(house, topic, 0)
+    await house.append(
+        *(NewRecord(topic, 0, each.key, each.value.replace(b'"queue_paused"', written)) for each in events)
+    )
+    async with house.running():
+        assert len((await house.ask(claim("q", "w", max_jobs=2, command_id="4")))["jobs"]) == 2
+    assert ["1 events are missing" in error for error in errors(caplog)] == [True] * lost
