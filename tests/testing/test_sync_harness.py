@@ -97,6 +97,29 @@ def test_time_passes_while_a_handler_waits_in_the_thread_of_the_test():
 
 
 @pytest.mark.parametrize(
+    ("pauses", "woken"), [([None, None], [True, True]), ([None, 5], [True, False]), ([9, 5], [False, False])]
+)
+def test_several_threads_of_a_handler_may_wait_for_its_cancellation(pauses, woken):
+    app, results = App(), []
+
+    @app.job("poll", timeout=60, retry=Retry(1))
+    def poll(ctx: JobContext) -> None:
+        def wait(pause):
+            results.append(ctx.cancelled.wait_blocking(pause))
+
+        threads = [threading.Thread(target=wait, args=[pause], daemon=True) for pause in pauses]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(30)
+
+    with SyncHarness(app, patience=1) as h:
+        h.enqueue(poll.job())
+        h.advance(70)
+    assert sorted(results) == sorted(woken)
+
+
+@pytest.mark.parametrize(
     ("handler", "error"), [(lambda: 1 / 0, ZeroDivisionError), (lambda: sys.exit(), SystemExit)]
 )
 def test_a_failure_reaches_the_test_and_the_harness_continues(handler, error):

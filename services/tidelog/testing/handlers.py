@@ -325,7 +325,7 @@ class _VirtualCancelSignal(CancelSignal):
         self._attempt = attempt
         self._test_loop = loop
         self._timers = timers
-        self._woken: threading.Event | None = None
+        self._sleepers: list[threading.Event] = []
 
     async def wait(self) -> None:
         with self._waiter().waiting():
@@ -341,8 +341,8 @@ class _VirtualCancelSignal(CancelSignal):
 
     def set(self) -> None:
         super().set()
-        if self._woken is not None:
-            self._woken.set()
+        for woken in self._sleepers:
+            woken.set()
 
     def _waiter(self) -> VirtualAttempt:
         """The call for a chunk may wait for the signal of any of its jobs.
@@ -354,7 +354,7 @@ class _VirtualCancelSignal(CancelSignal):
         return current_attempt.get() or (self._attempt if call.is_over else call)
 
     def _block(self, waiter: VirtualAttempt, woken: threading.Event, timeout: float | None) -> None:
-        self._woken = woken
+        self._sleepers = [*(each for each in self._sleepers if not each.is_set()), woken]
         if self.is_set():  # in the meantime
             woken.set()
             return

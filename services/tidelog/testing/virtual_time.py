@@ -50,14 +50,14 @@ class VirtualAttempt:
         self.chunks = 0
         self.call: VirtualAttempt | None = None
         self._waits: set[object] = set()
-        self._blocked: threading.Event | None = None
+        self._blocked: list[threading.Event] = []
         self._parked_on: object = None
 
     @property
     def is_waiting(self) -> bool:
         if self.is_over or self.chunks or self._waits or any(not sleep.cancelled() for sleep in self.sleeps):
             return True
-        if self._blocked is not None and not self._blocked.is_set():
+        if not all(woken.is_set() for woken in self._blocked):
             return True
         return self._parked_on is not None and self._parked_on is self.place()
 
@@ -84,7 +84,7 @@ class VirtualAttempt:
 
     def block(self, woken: threading.Event) -> None:
         """Treat it as waiting until `woken` is set. Virtual time or the test will set it."""
-        self._blocked = woken
+        self._blocked = [*(each for each in self._blocked if not each.is_set()), woken]
 
 
 _SLEEP = "_set_result_unless_cancelled"
