@@ -126,10 +126,9 @@ def add_console():
         logging.root.removeHandler(handler)
 
 
-@pytest.mark.parametrize("stream", ["stdout", "stderr"])
-def test_a_console_handler_of_the_application_doubles_no_line(stream, add_console, capsys):
+def test_a_console_handler_of_the_application_doubles_no_line(add_console, capsys):
     set_up_logging(LogLevel.INFO)
-    console = add_console(stream, logging.WARNING)
+    console = add_console("stderr", logging.WARNING)
     logger = logging.getLogger("shop")
     logger.warning("once")
     logging.getLogger("aiokafka").error("retried")
@@ -139,6 +138,24 @@ def test_a_console_handler_of_the_application_doubles_no_line(stream, add_consol
     logger.warning("after its removal")
     lines = "".join(capsys.readouterr()).splitlines()
     assert [line.partition(" shop: ")[2] for line in lines] == ["below its level", "after its removal"]
+
+
+@pytest.mark.parametrize("is_same_file", [True, False])
+@pytest.mark.parametrize("has_formatter", [True, False])
+def test_standard_error_has_each_level_once_beside_a_handler_of_standard_output(
+    is_same_file, has_formatter, add_console, tmp_path, monkeypatch
+):
+    errors = tmp_path / "errors"
+    with errors.open("a") as stderr, (errors if is_same_file else tmp_path / "output").open("a") as stdout:
+        monkeypatch.setattr("sys.stderr", stderr)
+        monkeypatch.setattr("sys.stdout", stdout)
+        set_up_logging(LogLevel.INFO)
+        console = add_console("stdout")
+        if not has_formatter:
+            console.setFormatter(None)
+        logging.getLogger("shop").error("failed")
+        monkeypatch.undo()
+    assert errors.read_text().count("ERROR") == 1
 
 
 def test_a_filter_of_that_handler_sees_each_record_once(add_console, capsys):

@@ -7,8 +7,10 @@ or fake a line, so they are escaped wherever a terminal may show them.
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import time
+from contextlib import suppress
 from enum import StrEnum
 from typing import Final
 
@@ -157,6 +159,20 @@ def _consoles() -> list[logging.Handler]:
     return [e for e in logging.root.handlers if getattr(e, "stream", None) in (sys.stderr, sys.stdout)]
 
 
+def _stands_in(console: logging.Handler, record: logging.LogRecord) -> bool:
+    """Whether a console that was added after our handler shows a record where and as ours would.
+
+    One with filters never does, and so neither does ours: a filter may count the records that it is shown.
+    """
+    if console.filters or console.formatter is None or record.levelno < console.level:
+        return False
+    if getattr(console, "stream", None) is sys.stderr:
+        return True
+    with suppress(OSError, ValueError):  # a stream may be closed, or have no file
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    return False
+
+
 def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
     return (
         handler in logging.root.handlers and record.levelno >= handler.level and bool(handler.filter(record))
@@ -196,5 +212,4 @@ def set_up_logging(
         handler.addFilter(_KafkaClientFilter())
         handler.addFilter(_OutageFilter())
     if log_format is LogFormat.TEXT:
-        # Consoles may be added later. Skip those with filters, ours too: a filter may count the records.
-        handler.addFilter(lambda record: all(e.filters or record.levelno < e.level for e in _consoles()))
+        handler.addFilter(lambda record: not any(_stands_in(each, record) for each in _consoles()))

@@ -23,7 +23,7 @@ from tidelog.inspection import transactions
 from tidelog.inspection.transactions import TransactionWatch, describe_open
 from tidelog.log.address import open_log
 from tidelog.log.kafka.patches.client import BrokerClient
-from tidelog.log.port import NewRecord, TopicPartition
+from tidelog.log.port import NewRecord, OpenTransaction, TopicPartition
 from tidelog.metrics.definitions import COMMANDS_BEHIND
 from tidelog.metrics.serving import read_unread, reading
 from tidelog.observer.status import observer_statuses
@@ -72,13 +72,36 @@ async def test_doctor_and_why_name_it_and_advise_no_worker(kafka, on_kafka: Loca
 
     [lag], [queues, unserved] = of(findings, "lag"), of(findings, "queues")
     assert unserved.queue == QUEUES[1]
-    assert (lag.health, queues.health) == (Health.ERROR, Health.ERROR)
+    assert (lag.health, queues.health) == (Health.WARNING, Health.WARNING)
     assert not problems(of(findings, "projection"))
     for text in lag.message, queues.message, reason.sentence:
         assert f"records of {topics.commands}[0]. It has been open" in text
         assert f'the transactional id "{topics.prefix}-\'tidelog purge`"' in text
     assert (reason.code, reason.details["topic"]) == ("open_transaction", on_kafka.topics.commands)
     assert 0.3 <= reason.details["seconds"] < 1_800
+
+
+@pytest.mark.parametrize(
+    ("name", "age", "waited", "health"),
+    [
+        ("flink", 59, 300, Health.WARNING),
+        ("flink", 60, 15, Health.ERROR),
+        (None, 10, 15, Health.WARNING),
+        (None, 10, 300, Health.ERROR),
+    ],
+)
+async def test_it_is_an_error_after_a_minute_even_if_the_brokers_hide_its_age(
+    on_kafka: LocalInstallation, monkeypatch, name, age, waited, health
+) -> None:
+    async def open_transactions(*_):
+        return [OpenTransaction(TopicPartition(on_kafka.topics.commands, 0), 0, age, transactional_id=name)]
+
+    async with session_of(on_kafka) as session:
+        await session.until(await session.client.enqueue("work", queue=QUEUES[0]), JobState.SCHEDULED)
+        monkeypatch.setattr(type(session.log), "open_transactions", open_transactions)
+        later = replace(on_kafka, clock=lambda: wall_clock() + waited * SECOND)
+        [finding] = await later.examine("queues")
+    assert (finding.title, finding.health) == ("A transaction stays open", health)
 
 
 async def test_concurrent_lookups_on_a_new_connection_all_name_the_producer(kafka, on_kafka) -> None:

@@ -68,8 +68,10 @@ async def check_queues(context: CheckContext) -> list[Finding]:
     free = [load for load in loads if not (_is_overdue(load, now) and load.settings.partition in blocked)]
     workers = await active_workers_of(context.log, context.topics, partitions - blocked, clock=context.clock)
     overdue = judge_queues(free, workers, now, context.postgres.usual)
+    stuck = [load for load in loads if _is_overdue(load, now) and load.settings.partition in blocked]
+    waited = max((now - (load.oldest_due or now) for load in stuck), default=0) / SECOND
     return [
-        *with_open(QUEUES, held, overdue),
+        *with_open(QUEUES, held, overdue, waited),
         *judge_failing(context.postgres.recent, context.postgres.usual, context.postgres.failing),
         *judge_failing_steps(context.postgres.failing_steps),
         *judge_rates(loads, context.postgres.recent),
