@@ -478,7 +478,8 @@ class Member(ABC):
     partitions within about ten seconds. One whose event loop is busy for a few seconds keeps them.
 
     If all members have joined with `Copies`, a partition moves only to a member that is ready for it, unless
-    it has lost its owner and no member is ready.
+    it has lost its owner and no member is ready. After an outage of the log, such members have as long to
+    return to their partitions as a silent member has at any other time.
 
     Attributes:
         duties: the partitions to keep copies of. None if a member has joined without `Copies`.
@@ -495,6 +496,11 @@ class Member(ABC):
     @abstractmethod
     def has_joined(self) -> bool:
         """Whether the first assignment has come, even an empty one. It is known after a call of `changed`."""
+
+    @property
+    def is_in_contact(self) -> bool:
+        """Whether the group has answered so recently that it cannot have taken this member for dead."""
+        return True
 
     @abstractmethod
     async def changed(self, *, timeout: float) -> bool:

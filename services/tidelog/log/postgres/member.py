@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Collection, Iterable, Mapping
+from math import inf
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
@@ -28,6 +30,8 @@ logger = logging.getLogger(__name__)
 MEMBER_SECONDS: Final = 10.0
 """A member without a heartbeat for so long is dead."""
 HEARTBEAT_SECONDS: Final = 3.0
+_GAP_SECONDS: Final = 1.5 * HEARTBEAT_SECONDS
+"""After such a gap between its own heartbeats, a member allows for an outage that has hit the others too."""
 _LEAVE_SECONDS: Final = 2.0
 
 _GROUP: Final = """
@@ -55,15 +59,20 @@ def copies_in(row: Record) -> Copies | None:
 
 
 class _Roster:
-    """The living members as their rows show them, and the assignment that they should have."""
+    """The living members as their rows show them, and the assignment that they should have.
 
-    def __init__(self, partitions: int, rows: Iterable[Record]) -> None:
+    A partition that no row names counts to its `former` owner.
+    """
+
+    def __init__(self, partitions: int, rows: Iterable[Record], former: Mapping[int, str]) -> None:
         found = {row["member"]: row for row in rows}
         self.shares: dict[str, list[int]] = {member: row["partitions"] for member, row in found.items()}
+        self.announced: dict[str, str | None] = {member: row.get("copies") for member, row in found.items()}
         copies = {member: copies_in(row) for member, row in found.items()}
         self.has_duties = None not in copies.values()
         claims = sorted((one, member) for member, share in self.shares.items() for one in share)
-        self.owners, self.duties = share_out(range(partitions), copies, dict(claims))
+        self.unclaimed = set(range(partitions)).difference(one for one, _ in claims)
+        self.owners, self.duties = share_out(range(partitions), copies, {**former, **dict(claims)})
         self.needs_change = claims != sorted(self.owners.items())  # after a crash, a partition may have two
 
     def rebalance(self) -> None:
@@ -88,6 +97,8 @@ class PostgresMember(SignalledMember):
         self._copies = copies
         self._announces = False
         """Whether it has copies, and `tidelog init` has given the schema a place for them."""
+        self._known = _Roster(self._partitions, [], {})
+        self._beat_at = self._awaits_until = -inf
 
     @classmethod
     async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
@@ -98,6 +109,10 @@ class PostgresMember(SignalledMember):
         session.subscribe([group_channel(group_id)], member._hear)
         member._beating = asyncio.create_task(member._keep_beating(), name=f"tidelog group {group}")
         return member
+
+    @property
+    def is_in_contact(self) -> bool:
+        return time.monotonic() - self._beat_at < MEMBER_SECONDS
 
     async def committed(self, partition: int) -> int | None:
         self._check_open()
@@ -164,12 +179,17 @@ class PostgresMember(SignalledMember):
             ((self._announces,),) = await self._session.fetch(_KNOWS_COPIES)
         may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
         rows = await self._session.fetch(self._living, self._group_id) if may_wait else []
-        group = _Roster(self._partitions, rows)
+        group = self._roster(rows)
         # A warming member stays out of a group without duties, which would give it partitions at once.
         if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
-            group = _Roster(self._partitions, await self._renew())
+            group = self._roster(await self._renew())
+        has_gap = time.monotonic() - self._beat_at > _GAP_SECONDS or self._assigned & group.unclaimed
+        # Without a heartbeat between two waits, a member that is always late would never replace another.
+        if has_gap and self._announces and self._beat_at > self._awaits_until:
+            self._awaits_until = time.monotonic() + MEMBER_SECONDS
         if self._must_leave(group.shares) or group.needs_change:
             group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
+        self._known, self._beat_at = group, time.monotonic()
         self._assigned = frozenset(group.shares.get(self.id, ()))
         has_duties = group.has_duties and self._announces
         self._next_duties = group.duties.get(self.id, Duties()) if has_duties else None
@@ -179,6 +199,9 @@ class PostgresMember(SignalledMember):
     @property
     def _living(self) -> str:
         return _LIVING_WITH_COPIES if self._announces else _LIVING
+
+    def _roster(self, rows: Iterable[Record]) -> _Roster:
+        return _Roster(self._partitions, rows, self._known.owners)
 
     async def _renew(self) -> list[Record]:
         arguments = self._group_id, self.id, MEMBER_SECONDS
@@ -193,7 +216,7 @@ class PostgresMember(SignalledMember):
             await connection.execute(
                 "SELECT FROM tidelog_log.groups WHERE id = $1 FOR UPDATE", self._group_id
             )
-            rows = await connection.fetch(self._living, self._group_id)
+            rows = await self._with_awaited(connection, await connection.fetch(self._living, self._group_id))
             if self._is_closed or self._must_leave([row["member"] for row in rows]):
                 await connection.execute(
                     "DELETE FROM tidelog_log.members WHERE group_id = $1 AND member = $2",
@@ -201,7 +224,7 @@ class PostgresMember(SignalledMember):
                     self.id,
                 )
                 rows = [row for row in rows if row["member"] != self.id]
-            group = _Roster(self._partitions, rows)
+            group = self._roster(rows)
             if group.needs_change:
                 group.rebalance()
                 await connection.executemany(
@@ -210,6 +233,20 @@ class PostgresMember(SignalledMember):
                 )
         self._session.notify([group_channel(self._group_id)])
         return group
+
+    async def _with_awaited(self, connection: Connection, rows: list[Record]) -> list[Record]:
+        """After an outage, enter the missing owners into the group again, to give them time to return.
+
+        Their rows have expired, or were lost in a crash or a failover, since the tables are unlogged. Members
+        of every release respect the new rows.
+        """
+        if (seconds := self._awaits_until - time.monotonic()) > 0:
+            group, known = self._roster(rows), self._known
+            owners = {owner for one, owner in known.owners.items() if one in group.unclaimed}
+            for owner in sorted(owners - group.shares.keys()):
+                arguments = self._group_id, owner, seconds, known.announced[owner]
+                rows = await connection.fetch(_HEARTBEAT_WITH_COPIES, *arguments)
+        return rows
 
     def _must_leave(self, members: Collection[str]) -> bool:
         return self._has_declined and self.id in members and len(members) > 1

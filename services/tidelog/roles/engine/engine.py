@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
@@ -31,6 +32,7 @@ from tidelog.roles.engine.copies import CopyKeeper
 from tidelog.roles.engine.metrics import EngineCounters, EngineMetrics
 from tidelog.roles.engine.processor import Processor, ProcessorSettings
 from tidelog.roles.engine.replica import Replica
+from tidelog.roles.engine.store import StoreFailed
 from tidelog.util.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.errors import TidelogError
@@ -121,6 +123,7 @@ class Engine:
     _failures: set[str] = field(default_factory=set)
     _declined_until: dict[int, float] = field(default_factory=dict)
     _reminder: Reminder = field(default_factory=Reminder)
+    _group_reminder: Reminder = field(default_factory=Reminder)
 
     @property
     def serving(self) -> frozenset[int]:
@@ -202,7 +205,7 @@ class Engine:
                 await self._poll(member)
                 now = time.monotonic()
                 member.decline(frozenset(one for one, until in self._declined_until.items() if until > now))
-                self._follow_assignment(member.assignment)
+                self._follow_assignment(member)
                 self._follow_duties(member)
                 self._restart_stalled()
                 self._capacity.check(self.store, self.topics.prefix)
@@ -252,10 +255,11 @@ class Engine:
         stalled_in = min(progress, default=inf) + self.settings.stalled - time.monotonic()
         return max(min(stalled_in, self.processor_settings.idle_seconds), self.settings.poll)
 
-    def _follow_assignment(self, assignment: frozenset[int]) -> None:
+    def _follow_assignment(self, member: Member) -> None:
+        assignment = member.assignment
         for partition in sorted(assignment - self._served.keys()):
             served = self._served[partition] = _Served()
-            served.task = asyncio.create_task(self._own(Partition(partition), served))
+            served.task = asyncio.create_task(self._own(member, Partition(partition), served))
         for partition, served in list(self._served.items()):
             if partition not in assignment and not served.stopping:
                 served.stop()
@@ -305,16 +309,19 @@ class Engine:
                     "Serving no partition: this engine is a standby, or the consumer group is still forming."
                 )
 
-    async def _own(self, partition: Partition, served: _Served) -> None:
+    async def _own(self, member: Member, partition: Partition, served: _Served) -> None:
         """Serve a partition with the engine's copy of it."""
         async with self._keeper.lend(partition) as served.replica:
-            await self._keep_serving(partition, served)
+            await self._keep_serving(member, partition, served)
 
-    async def _keep_serving(self, partition: Partition, served: _Served) -> None:
+    async def _keep_serving(self, member: Member, partition: Partition, served: _Served) -> None:
         """Serve a partition, and take it over again after each failure."""
         backoff = Backoff(self.settings.first_pause, self.settings.longest_pause)
         failures = 0
         while not self._stop.is_set() and not served.stopping:
+            if not (member.is_in_contact and partition in member.assignment):
+                await self._wait_for_group(member, served)
+                continue
             processor = Processor(
                 self.log,
                 self.topics,
@@ -366,6 +373,16 @@ class Engine:
             if time.monotonic() - began > self.settings.longest_pause:
                 backoff.reset()
             await backoff.pause(self._stop)
+
+    async def _wait_for_group(self, member: Member, served: _Served) -> None:
+        """The partition may have another owner by now, which a takeover would fence."""
+        if not member.is_in_contact:
+            message = "This engine takes over no partition until it reaches its consumer group again."
+            logger.log(self._group_reminder.log_level, message)
+        if served.replica is not None:
+            with suppress(StoreFailed):  # the takeover reports it
+                await served.replica.open()  # or an engine that shares the folder would take it for unused
+        await pause(self._stop, self.settings.poll)
 
     def _decline(self, partition: Partition, reason: str) -> None:
         """Offer a partition to the other engines. This one keeps trying for as long as it is assigned."""
