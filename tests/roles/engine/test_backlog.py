@@ -20,6 +20,7 @@ from tidelog.core.state.cold import ColdJob
 from tidelog.log.port import LogUnavailable
 from tidelog.roles.engine import capacity, disk
 from tidelog.util.memory import memory_limit
+from tidelog_events.identity import partition_of
 
 PAYLOAD = os.urandom(10_000).hex()
 SMALL = replace(FAST_PROCESSOR, decision_bytes=400_000, atomic_bytes=0, max_bytes=50_000)
@@ -138,6 +139,18 @@ async def test_partitions_share_one_budget_for_the_jobs_that_are_not_written(wid
         await eventually(lambda: whole_bytes() < 500_000)
         grants = await house.ask(claim("a", "w", command_id="claim"))
     assert grants["jobs"][0]["payload"] == PAYLOAD
+
+
+async def test_a_partition_may_use_the_whole_budget_while_the_others_need_none(wide_house):
+    house = wide_house
+    async with house.running(processor_settings=replace(FAST_PROCESSOR, dirty_bytes=1_000_000)) as engine:
+        (state,) = (each for each in engine.states if each.partition == partition_of("q", 4))
+        for job_id in IDS:
+            await add_large_jobs(house, [job_id])
+            if state.dirty.size > 700_000:
+                break
+        await house.ask(pause("q", command_id="later"))
+        assert [key for key in await house.state(state.partition) if key in IDS] == []
 
 
 async def warnings_of_doctor(house, count):

@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import tracemalloc
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import closing
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,6 +20,7 @@ from tidelog.log.port import LogUnavailable
 from tidelog.log.scan import scan_events
 from tidelog.observer.context import ObserverContext
 from tidelog.roles.observer.job_lookup import PartitionJobs
+from tidelog.roles.observer.known_jobs import KnownJobs
 from tidelog_events.codec import decode_transition
 from tidelog_events.identity import JobId
 from tidelog_events.record import RECORD_FIELDS, JobRecord
@@ -359,3 +361,16 @@ async def test_the_payloads_of_a_backlog_leave_the_memory_and_come_back(
         tracemalloc.stop()
         await jobs.close()
     assert (most < 500_000, "Set TMPDIR" not in caplog.text) == (has_file, has_file)
+
+
+async def test_a_forgotten_job_does_not_come_back_from_the_file(house: House) -> None:
+    command = {"type": "enqueue", "command_id": "1", "wire_name": "w", "job_id": "q/a"}
+    await house.ask({**command, "payload": "x" * 60_000})
+    record, ids = (await expected(house))[0], [f"q/{number}" for number in range(300)]
+    with closing(KnownJobs(may_use_file=True)) as known:
+        for job_id in ids:
+            known[job_id] = record
+        assert known[ids[0]] == record  # it is in the file and in memory from here on
+        for job_id in ids[::2]:
+            del known[job_id]
+        assert [job_id for job_id in ids if job_id in known] == ids[1::2]
