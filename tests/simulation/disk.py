@@ -7,6 +7,7 @@ only the newest batches, a folder has one user, and damage is noticed by the rea
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -76,7 +77,7 @@ class Disks:
             is_full = self.conditions.seconds_left(Fault.DISK_FULL, self.scheduler.process.host.name)
             return DiskSpace(0 if is_full else 2**40, 2**40)
 
-        return {"store_sizes": store_sizes, "room": room, "stores_in": lambda *_: []}
+        return {"store_sizes": store_sizes, "room": room, "stores_in": lambda *_: [], "locked": nullcontext}
 
     def spoil(self, fault):
         """Let each store be lost, old or damaged when it is opened next."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import shutil
 import time
@@ -120,7 +121,10 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
     assert count_stores(tmp_path) == 1, "the folder is no longer locked"
 
 
-async def test_clearing_spares_a_store_that_another_engine_has_just_opened(tmp_path: Path) -> None:
+@pytest.mark.parametrize("delete", [False, True])
+async def test_clearing_spares_a_store_that_another_engine_has_just_opened(
+    tmp_path: Path, delete: bool
+) -> None:
     """Two engines of a host may take over a partition at the same time."""
     store = Store.open(tmp_path / "store-0")
     database, others = store._db, []  # noqa: SLF001  the race is inside `clear`
@@ -133,7 +137,8 @@ async def test_clearing_spares_a_store_that_another_engine_has_just_opened(tmp_p
     store._db = Mock(close=close_and_lose_lock)  # noqa: SLF001
     with pytest.raises(StoreFailed):
         store.clear()
-    await store.close()
+    store._db = Mock()  # noqa: SLF001  the race is over
+    await store.close(delete=delete)
     await others[0].close()
     reopened = Store.open(tmp_path / "store-0")
     assert reopened.position() == b"kept"
@@ -506,3 +511,24 @@ def test_a_reopened_store_has_the_options_of_a_new_one(tmp_path: Path) -> None:
     new, reopened = options
     assert any("bloomfilter" in line for line in new)
     assert reopened == new
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+async def test_a_store_is_opened_when_another_engine_has_ended_its_deletion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_frozen: bool
+) -> None:
+    other, waits, sleep = os.open(tmp_path, os.O_RDONLY), [], time.sleep
+    fcntl.flock(other, fcntl.LOCK_EX)
+
+    def wait(seconds: float) -> None:
+        waits.append((tmp_path / "store-0").exists())
+        if not is_frozen:
+            fcntl.flock(other, fcntl.LOCK_UN)
+        sleep(seconds)
+
+    monkeypatch.setattr(time, "sleep", wait)
+    try:
+        await Store.open(tmp_path / "store-0").close()
+    finally:
+        os.close(other)
+    assert (set(waits), len(waits) > 1) == ({False}, is_frozen)

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import re
 import shutil
+import time
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from threading import Lock
+from typing import Final, NamedTuple
+
+_LOCK_SECONDS: Final = 2.0
+"""Another engine that holds a folder's lock for longer may be frozen."""
+_threads: Final = Lock()
 
 
 class StoreFolder(NamedTuple):
@@ -50,6 +59,22 @@ def room(folder: Path) -> DiskSpace:
     except OSError:
         return DiskSpace(0, 0)
     return DiskSpace(usage.free, usage.total)
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Let one engine at a time open or delete a store. RocksDB's own lock ends before a deletion does."""
+    with _threads, ExitStack() as stack:
+        with suppress(OSError):  # the folder is missing, or its file system has no such locks
+            stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
+            deadline = time.monotonic() + _LOCK_SECONDS
+            while time.monotonic() < deadline:
+                with suppress(BlockingIOError):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # a fork may share the descriptor
+                    break
+                time.sleep(0.01)
+        yield
 
 
 def _measure(path: Path) -> tuple[int, float]:

@@ -28,7 +28,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
-from threading import Lock
 from typing import Any, Final, TypeAlias, cast
 
 import msgspec
@@ -99,10 +98,6 @@ _cache: Final = Cache(16 * 1024 * 1024)
 jobs. Most are larger than a shard of the cache, so each look-up would read them from the disk."""
 
 
-_opening: Final = Lock()
-"""Keeps one partition from deleting the store that another one is opening."""
-
-
 class StoreFailed(TidelogError):
     """The store cannot be read or written. It is deleted, and the partition taken over again."""
 
@@ -171,7 +166,7 @@ class Store:
             store = cls(Path(mkdtemp(prefix="tidelog-store-")))
             store._is_temporary = True
             return store
-        with _opening:
+        with disk.locked(folder.parent):
             stores = disk.stores_in(folder.parent, folder.name.rpartition("-")[0])
             for found in stores:
                 make_private(found.path)  # earlier releases left them open
@@ -190,7 +185,7 @@ class Store:
                 except Exception as reason:
                     if _is_locked(reason):
                         raise
-                    shutil.rmtree(path, ignore_errors=True)
+                    _destroy(path)
                     create_folder(path)
                     return cls(path)
             except Exception as reason:  # noqa: BLE001  RocksDB has no class for its errors
@@ -203,8 +198,8 @@ class Store:
     def clear(self) -> None:
         """Delete everything. Raises `StoreFailed`."""
         self._close_database()
-        with self._failing():
-            Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
+        with disk.locked(self._folder.parent), self._failing():
+            _destroy(self._folder)
             create_folder(self._folder)
             self._db = _open_database(self._folder)
             self.checkpoint, self._is_damaged = None, False
@@ -213,7 +208,7 @@ class Store:
         """Close it. A store that is damaged or temporary is always deleted."""
         await asyncio.to_thread(self._close_database)
         if delete or self._is_temporary or self._is_damaged:
-            await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
+            await asyncio.to_thread(_delete_unless_open, self._folder)
 
     # What the engine commits
 
@@ -315,6 +310,11 @@ class Store:
     def position(self) -> bytes | None:
         """The position entry. Raises `StoreFailed`."""
         return self._get(b"t" + POSITION_KEY.encode())
+
+    def estimate_backlog(self) -> int:
+        """About how many jobs `entries` has. Each 10 KB count as a further job. Raises `StoreFailed`."""
+        # Digests are spread evenly, so those with one first byte are a fair sample.
+        return 256 * sum(1 + len(value) // 10_000 for _, value in self._scan(b"l\0"))
 
     def entries(self) -> Iterator[tuple[str, bytes]]:
         """All entries except those that stay in the archive. Raises `StoreFailed`."""
@@ -524,8 +524,18 @@ def delete_unused(folder: Path, prefix: str, seconds: float, spared: Collection[
     """Delete the closed stores that were not written for some seconds, unless their partition is spared."""
     for found in disk.stores_in(folder, prefix):
         if found.partition not in spared and time.time() - found.written_at >= seconds:
-            with _opening, suppress(Exception):  # it is in use, or another engine deletes it, too
-                Rdict.destroy(str(found.path), _options())
+            _delete_unless_open(found.path)
+
+
+def _delete_unless_open(path: Path) -> None:
+    with disk.locked(path.parent), suppress(Exception):
+        _destroy(path)
+
+
+def _destroy(path: Path) -> None:
+    """Delete a store, while its folder is `disk.locked`. Fails if another engine has opened it meanwhile."""
+    Rdict.destroy(str(path), _options())
+    shutil.rmtree(path, ignore_errors=True)  # the files that RocksDB does not know
 
 
 # rocksdict raises a plain `Exception` for every error, so only RocksDB's status string tells them apart.
