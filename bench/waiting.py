@@ -69,6 +69,7 @@ async def _measure(address: str, folder: str, backlog: _Backlog) -> float:
         owner = await engine("first")
         await client.enqueue(backlog.job(), timeout=_REPLY_SECONDS)
         empty, began, used = owner.memory_bytes, time.monotonic(), -owner.cpu_seconds
+        start_seconds = owner.cpu_seconds
         at_once = min(_AT_ONCE, _AT_ONCE_BYTES // backlog.payload)
         for first in range(0, jobs, at_once):
             part = [backlog.job() for _ in range(min(at_once, jobs - first))]
@@ -81,6 +82,8 @@ async def _measure(address: str, folder: str, backlog: _Backlog) -> float:
         await owner.end()
         began, owner = time.monotonic(), await engine("second")
         await report("restart on the same disk", began)
+        each = (owner.cpu_seconds - start_seconds) / jobs
+        typer.echo(f"that takeover's CPU time for a job, beyond an empty engine's start: {each * 1e6:.1f} µs")
         installation = Installation(address, log, topics, client, owner, folder)
         watch, began, used = await installation.watch(), time.monotonic(), used - owner.cpu_seconds
         stack.push_async_callback(watch.close)

@@ -7,6 +7,7 @@ from math import ceil
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from tidelog.log.adapter import assign
 from tidelog.log.port import Copies
@@ -21,6 +22,7 @@ class Group:
         self.ready = {f"m{number}": set() for number in range(members)}
         self.stored = {name: set() for name in self.ready}
         self.owners, self.duties = {}, {}
+        self.backlogs, self.earlier = set(), set()
         self.copied = Counter()
         self.cold_moves = 0
         self.settle()
@@ -41,11 +43,19 @@ class Group:
 
     def rebalance(self):
         copies = {
-            name: Copies(frozenset(ready), frozenset(self.stored[name] - ready))
+            name: Copies(
+                frozenset(ready),
+                frozenset(self.stored[name] - ready),
+                backlogs=frozenset(ready & self.backlogs),
+            )
             for name, ready in self.ready.items()
         }
         before = self.owners
         self.owners, self.duties = share_out(self.partitions, copies, before)
+        if self.earlier:  # in Postgres, any member may assign, and each one computes its own duties
+            unaware = {name: replace(one, backlogs=frozenset()) for name, one in copies.items()}
+            owners, duties = share_out(self.partitions, unaware, self.owners)
+            self.owners, self.duties = owners, self.duties | {name: duties[name] for name in self.earlier}
         assert sorted(self.owners) == list(self.partitions)
         moved = [(one, name) for one, name in self.owners.items() if before.get(one) != name]
         self.cold_moves += sum(one not in self.ready[name] for one, name in moved)
@@ -100,6 +110,45 @@ def test_a_member_that_returns_gets_only_what_it_has_on_its_disk(members):
         group.settle()
         assert group.owned(name) <= disk
         assert len(group.owned(name)) == 12 // members
+    assert group.cold_moves == 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("members", [2, 3, 4])
+def test_a_rollout_moves_a_backlog_only_when_its_owner_stops(members, seed):
+    group = Group(12, members, seed)
+    group.backlogs = {0}
+    for name in list(group.ready):
+        disk = group.leave(name)
+        group.rebalance()
+        owner = group.owners[0]
+        group.join(name, disk)
+        group.settle()
+        group.check_settled()
+        assert group.owners[0] == owner
+
+
+def test_added_members_get_their_share_of_many_backlogs():
+    group = Group(12, 1)
+    group.backlogs = {3, 7, 11}
+    for name in ("second", "third"):
+        group.join(name)
+        group.settle()
+    assert [len(group.owned(name) & group.backlogs) for name in group.ready] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_group_settles_although_some_members_know_no_backlogs(seed):
+    group = Group(12, 2 + seed % 4, seed)
+    group.backlogs, group.earlier = set(group.rng.sample(range(12), 1 + seed % 5)), set(group.ready)
+    for name in [*group.ready, "added"]:
+        disk = group.leave(name) if name in group.ready else ()
+        group.earlier.discard(name)
+        group.rebalance()
+        group.join(name, disk if seed % 2 else ())
+        group.settle()
+        shares = [len(group.owned(name)) for name in group.ready]
+        assert max(shares) - min(shares) <= 1
     assert group.cold_moves == 0
 
 

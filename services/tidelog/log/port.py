@@ -266,12 +266,14 @@ class Copies(msgspec.Struct, frozen=True):
         large: those of its own partitions that would take another member long to read.
         is_warming: whether it has just started, and still copies. It then gets no partition from a group that
             assigns no duties, unless no other member can take the partition.
+        backlogs: those of the ready partitions that have many waiting jobs, which a takeover has to index.
     """
 
     ready: frozenset[int] = frozenset()
     stored: frozenset[int] = frozenset()
     large: frozenset[int] = frozenset()
     is_warming: bool = False
+    backlogs: frozenset[int] = frozenset()
 
 
 class Duties(msgspec.Struct, frozen=True):

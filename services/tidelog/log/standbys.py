@@ -98,13 +98,24 @@ def _available_owners(
 
 
 def _balanced(owners: Mapping[int, str], members: Mapping[str, Copies]) -> dict[int, str]:
-    """An even assignment with the fewest moves, which prefers the moves that need the least copying."""
+    """An even assignment with the fewest moves. Of these it prefers small partitions, then the least copying.
+
+    A backlog moves only to spread the backlogs themselves, or added engines would relieve nobody.
+    """
+    backlogs = frozenset[int]().union(*(copies.backlogs for copies in members.values()))
     targets = dict(owners)
     counts = Counter(dict.fromkeys(members, 0))
     counts.update(targets.values())
     while (most := max(counts.values())) > (fewest := min(counts.values())) + 1:
-        _, partition, name = min(
-            (_distance(copies, one), one, name)
+        loads = Counter(owner for one, owner in targets.items() if one in backlogs)
+        *_, partition, name = min(
+            (
+                (one in backlogs) != (loads[target] > loads[name] + 1),
+                one in backlogs,
+                _distance(copies, one),
+                one,
+                name,
+            )
             for name, copies in members.items()
             if counts[name] == fewest
             for one, target in targets.items()

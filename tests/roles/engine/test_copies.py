@@ -8,6 +8,7 @@ import time
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import asyncpg
 import pytest
@@ -25,21 +26,17 @@ from tidelog.log.standbys import share_out
 from tidelog.metrics.definitions import DISK_FREE, DISK_SIZE, WITHOUT_STANDBY
 from tidelog.roles.engine import disk
 from tidelog.roles.engine.metrics import EngineMetrics
-from tidelog.roles.engine.replica import Replica
+from tidelog.roles.engine.replica import RECENT_SECONDS, Replica
 from tidelog.roles.engine.store import Store, checkpoint_at_end
 
 HOUR = 3_600
+IMPATIENT = replace(FAST, cold=0)
 
 
 @pytest.fixture(autouse=True)
 def _small_parts(monkeypatch):
     monkeypatch.setattr("tidelog.roles.engine.replica._SCANNED_BYTES", 1)
     monkeypatch.setattr("tidelog.log.scan._BATCH_RECORDS", 2)
-
-
-@pytest.fixture
-def _impatient(monkeypatch):
-    monkeypatch.setattr("tidelog.roles.engine.copies._PATIENCE_SECONDS", 0.0)
 
 
 @pytest.fixture
@@ -294,9 +291,8 @@ async def test_a_copy_that_has_read_what_the_log_has_lost_since_is_not_continued
         await replica.cluster.close()
 
 
-@pytest.mark.usefixtures("_impatient")
 async def test_an_owner_whose_store_is_lost_leaves_its_partition_to_the_standby(house, tmp_path, monkeypatch):
-    async with engine_on(house, tmp_path / "a") as owner:
+    async with engine_on(house, tmp_path / "a", settings=IMPATIENT) as owner:
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
             await eventually(lambda: not standby.is_warming)
@@ -327,8 +323,7 @@ async def test_an_owner_that_has_just_begun_to_read_keeps_its_partition(house, t
             yield part
 
     monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_waits)
-    monkeypatch.setattr("tidelog.roles.engine.copies._PATIENCE_SECONDS", HOUR)
-    async with engine_on(house, tmp_path / "a") as owner:
+    async with engine_on(house, tmp_path / "a", settings=replace(FAST, cold=HOUR)) as owner:
         await eventually(reading.is_set)
         async with engine_on(house, tmp_path / "b") as standby:
             await eventually(lambda: not standby.is_warming)
@@ -355,15 +350,13 @@ async def test_a_damaged_copy_is_read_again(house, tmp_path, monkeypatch, begins
 
 @pytest.mark.parametrize("cluster", ["memory", "postgres", "kafka"], indirect=True)
 async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
-    house, tmp_path, monkeypatch, caplog
+    cluster, tmp_path, monkeypatch, caplog
 ):
-    free = 2**40
+    house, free = await House.build(cluster, partitions=2), 2**40
     monkeypatch.setattr(
         disk, "room", lambda folder: disk.DiskSpace(free if folder.name == "b" else 2**40, 2**40)
     )
     monkeypatch.setattr("tidelog.roles.engine.copies._LARGE_BYTES", 1)
-    monkeypatch.setattr("tidelog.roles.engine.copies._TIDY_SECONDS", 0.0)
-    monkeypatch.setattr("tidelog.roles.engine.copies._SPARED_SECONDS", 0.0)
 
     async def until_doctor_says(*messages):
         async with asyncio.timeout(SECONDS):
@@ -378,27 +371,59 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
     async with engine_on(house, tmp_path / "a") as owner:
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming)
+            await eventually(
+                lambda: not standby.is_warming and len(standby.serving) == len(owner.serving) == 1
+            )
             free = 100
-            await until_doctor_says("no other engine has a recent copy of partition 0")
+            await until_doctor_says(f"no other engine has a recent copy of partition {min(owner.serving)}")
             await eventually(lambda: "MB are free on the disk of" in caplog.text)
-            assert stores(house, tmp_path / "b") == set()
+            await eventually(lambda: stores(house, tmp_path / "b") == standby.serving)
             gauges = list(EngineMetrics(standby).read())
             assert (DISK_FREE, (), 100) in gauges
             assert (DISK_SIZE, (), 2**40) in gauges
             free = 2**40
             await until_doctor_says()
-            assert stores(house, tmp_path / "b") == {0}
+            assert stores(house, tmp_path / "b") == {0, 1}
 
 
-async def test_a_copy_from_before_a_restart_gives_way_too(house, tmp_path, monkeypatch):
-    monkeypatch.setattr("tidelog.roles.engine.copies._SPARED_SECONDS", 0.0)
+async def test_a_copy_from_before_a_restart_gives_way_too(wide_house, tmp_path, monkeypatch):
+    house = wide_house
+    async with engine_on(house, tmp_path / "b") as first:
+        await eventually(lambda: len(first.serving) == 4)
+    async with engine_on(house, tmp_path / "a") as other:
+        await eventually(lambda: len(other.serving) == 4)
+        monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
+        async with engine_on(house, tmp_path / "b") as again:
+            await eventually(
+                lambda: len(again.serving) == 2 and stores(house, tmp_path / "b") == again.serving
+            )
+
+
+async def test_a_copy_that_is_read_again_does_not_count_as_ready(house, tmp_path, monkeypatch):
+    reading = asyncio.Event()
+
+    async def never_ends(*_, begin):
+        assert begin is None
+        reading.set()
+        yield await asyncio.Future()
+
+    async def ready_engines():
+        (group,) = await house.log.groups(house.topics.engine_group)
+        return sum(0 in member.copies.ready for member in group.members)
+
     async with engine_on(house, tmp_path / "a"):
         await end_jobs(house, "early")
-        await copy_into(house, tmp_path / "b")
-        monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming and not stores(house, tmp_path / "b"))
+            await eventually(lambda: not standby.is_warming)
+            assert await ready_engines() == 2
+            monkeypatch.setattr(Replica, "_is_usable", AsyncMock(return_value=False))
+            monkeypatch.setattr("tidelog.inspection.state_reader.scan", never_ends)
+            await end_jobs(house, "late")
+            await eventually(reading.is_set)
+            async with asyncio.timeout(RECENT_SECONDS / 2):  # after that, any copy is too old
+                while await ready_engines() == 2:  # noqa: ASYNC110  the log has no event to wait for
+                    await asyncio.sleep(0.01)
+            assert await ready_engines() == 1
 
 
 async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
@@ -417,7 +442,6 @@ async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
     assert begins.count(None) == 1
 
 
-@pytest.mark.usefixtures("_impatient")
 async def test_an_owner_whose_store_is_far_behind_leaves_its_partition_to_a_ready_engine(
     house, tmp_path, monkeypatch
 ):
@@ -438,7 +462,7 @@ async def test_an_owner_whose_store_is_far_behind_leaves_its_partition_to_a_read
                     await asyncio.Event().wait()
 
     monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_is_slow)
-    async with engine_on(house, tmp_path / "behind"):
+    async with engine_on(house, tmp_path / "behind", settings=IMPATIENT):
         await eventually(reading.is_set)
         async with engine_on(house, tmp_path / "recent"):
             assert await result_of(house, 3) == "Cancelled"
@@ -523,7 +547,7 @@ async def test_an_engine_that_gets_nothing_at_first_keeps_its_old_stores(house, 
     """A broker that has just started reports no topics, so the group has no partitions to assign."""
     async with engine_on(house, tmp_path):
         await end_jobs(house, "early")
-    monkeypatch.setattr("tidelog.roles.engine.copies._UNUSED_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.roles.engine.reserve._UNUSED_SECONDS", 0.0)
     monkeypatch.setattr("tests.log.memory.store.share_out", lambda _, members, __: share_out([], members, {}))
     async with engine_on(house, tmp_path) as engine:
         await eventually(lambda: engine.is_ready)
@@ -546,8 +570,8 @@ async def test_copies_wait_while_the_event_loop_is_busy(house, tmp_path, monkeyp
 
     async with house.running():
         await end_jobs(house, *range(6))
-        monkeypatch.setattr("tidelog.roles.engine.copies.thread_time", thread_time)
-        monkeypatch.setattr("tidelog.roles.engine.copies._LOOK_SECONDS", 1e-9)
+        monkeypatch.setattr("tidelog.roles.engine.turns.thread_time", thread_time)
+        monkeypatch.setattr("tidelog.roles.engine.turns._LOOK_SECONDS", 1e-9)
         async with engine_on(house, tmp_path) as standby:
             await eventually(lambda: len(looks) > 100)
             assert standby.is_warming

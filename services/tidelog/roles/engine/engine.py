@@ -60,6 +60,8 @@ class EngineSettings:
             pause doubles each time.
         declined: how long it leaves a partition to other engines, after it has failed to serve it.
         copy_interval: the time between two updates of a copy. On Kafka, each opens new connections.
+        cold: how long it keeps a partition while it reads the state anew, although another engine is ready.
+            Giving way costs two more moves.
     """
 
     poll: float = 0.25
@@ -68,6 +70,7 @@ class EngineSettings:
     longest_pause: float = 5.0
     declined: float = 600.0
     copy_interval: float = 15.0
+    cold: float = 15.0
 
 
 @dataclass(slots=True)
@@ -196,7 +199,13 @@ class Engine:
         self._stop, self._capacity = stop, Capacity(lambda: self.states)
         await self._check_topics()
         keeper = self._keeper = CopyKeeper(
-            self.log, self.topics, self._partitions, self.store, self.settings.copy_interval, self._wake.set
+            self.log,
+            self.topics,
+            self._partitions,
+            self.store,
+            interval=self.settings.copy_interval,
+            patience=self.settings.cold,
+            on_change=self._wake.set,
         )
         member = self._member = await self._join()
         try:
@@ -222,7 +231,7 @@ class Engine:
         self.keeps_copies &= self.store is not None
         if not self.keeps_copies:
             return await self.log.join(*group)
-        await self._keeper.measure()
+        await self._keeper.reserve.measure()
         return await self.log.join_with_copies(*group, self._keeper.describe(frozenset(), is_warming=True))
 
     async def _check_topics(self) -> None:
@@ -275,7 +284,8 @@ class Engine:
         # A group without duties may give this engine any partition at any time.
         others = frozenset(range(self._partitions) if self.keeps_copies else ()) - member.assignment
         duties = member.duties or Duties(standby=others)
-        self._keeper.follow(duties, self._served.keys(), self.serving)
+        jobs = {int(state.partition): len(state.jobs) for state in self.states}
+        self._keeper.follow(duties, self._served.keys(), {one: jobs[one] for one in self.serving})
         self._is_warming &= self._keeper.lacks_copies
         self._has_had_share |= not (duties.incoming if member.duties else self._is_warming)
         if self.keeps_copies:

@@ -22,6 +22,7 @@ from tidelog.log.port import Log, LogError
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics, is_another
 from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed
+from tidelog.roles.engine.turns import Turns
 
 RECENT_SECONDS: Final = 45.0
 """A store that is at most this far behind is ready for a takeover."""
@@ -50,11 +51,17 @@ class Replica:
     Attributes:
         store: the store, from `open` until `close` or `hand_over`.
         is_cold: whether it has begun to read all entries, or many old ones, and has not finished.
+        backlog: about how many waiting jobs the partition had when that was last known.
+        turns: those of the engine.
     """
 
-    def __init__(self, log: Log, topics: Topics, partition: int, folder: Path | None) -> None:
+    def __init__(
+        self, log: Log, topics: Topics, partition: int, folder: Path | None, turns: Turns | None = None
+    ) -> None:
         self.store: Store | None = None
         self.is_cold = False
+        self.backlog = 0
+        self.turns = turns or Turns()
         self.reader = StateReader(log, topics, partition)
         self._log = log
         self._folder = None if folder is None else folder / f"{topics.prefix}-{partition}"
@@ -124,6 +131,7 @@ class Replica:
             if checkpoint is not None:
                 await self.check_age(oldest, spare=0)
             await in_thread(store.write, newest_values, replace(end, kept_at=oldest.kept_at))
+            self.backlog = await in_thread(store.estimate_backlog)
         self.is_cold = False
 
     async def check_age(self, checkpoint: StoreCheckpoint, spare: float = _READ_SECONDS) -> None:

@@ -86,8 +86,27 @@ must outlast the failed terms after which an owner declines its partition."""
 _SEARCH_SECONDS = 10.0
 
 _LIBC = ctypes.CDLL(None)
-_restoring = Lock()
-"""One state at a time is restored, because garbage collection can only be disabled for all threads."""
+
+
+class _PausedCollection:
+    """Disables garbage collection, which all threads share, until the last thread has left its block."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._was_enabled: list[bool] = []
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._was_enabled.append(gc.isenabled())
+            gc.disable()
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            if self._was_enabled.pop():
+                gc.enable()
+
+
+_paused_collection = _PausedCollection()
 
 
 @dataclass(slots=True)
@@ -158,7 +177,8 @@ async def take_over(
         if lost:
             logger.error(_LOST_EVENTS, *reader.transitions, lost)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
-        restored = await in_thread(_restore, store, events, partition, partitions, retention)
+        async with replica.turns.to_restore(replica.backlog + len(events)):
+            restored = await in_thread(_restore, store, events, partition, partitions, retention)
         positions = await _next_positions(log, topics, restored, origin, notes)
         watch = TopicWatch(log, ids_by_topic(origin, topics) | await log.topic_ids([topics.replies]))
     except BaseException:
@@ -194,15 +214,11 @@ def _restore(
 
     A collection would visit all jobs, free nothing, and stop every thread while it runs.
     """
-    with _restoring:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
+    try:
+        with _paused_collection:
             return restore(store.entries(), partition, partitions, retention, archive=store, events=events)
-        finally:
-            if was_enabled:
-                gc.enable()
-            release_free_memory()
+    finally:
+        release_free_memory()
 
 
 def release_free_memory() -> None:
