@@ -8,12 +8,12 @@ from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from tests.at_work import at_work
 from tests.core.playing import claim, enqueue
 from tests.log.conformance.cluster import WallClock
-from tests.roles.engine.house import eventually
+from tests.roles.engine.house import House, eventually
 
 from tidelog.log.port import NewRecord, OutcomeUnknown
 from tidelog.roles.engine import checked_clock
 from tidelog.util.clock import wall_clock
-from tidelog_events.instants import SECOND, from_seconds, parse_instant
+from tidelog_events.instants import SECOND, format_instant, from_seconds, parse_instant
 
 HOUR = 3_600
 YEAR = 365 * 24 * HOUR
@@ -173,6 +173,45 @@ async def test_idle_and_busy_partitions_keep_a_healthy_hosts_clock(
     assert abs(parse_instant((await house.transitions())[-1]["at"]) / SECOND - host()) < 45
     assert "goes by the host's clock" in caplog.text
     assert (" early." if error < 0 else " late.") in caplog.text
+
+
+@pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
+@pytest.mark.parametrize("error", [1_800, -1_800], ids=["ahead", "behind"])
+@pytest.mark.parametrize("wrong", ["host", "server"])
+async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, is_busy):
+    """The queue `work` is in the first partition. The second one, with `far`, is always busy."""
+    house, true, errors = await House.build(cluster, partitions=2), WallClock(), {"host": 0, "server": 0}
+
+    async def server_time():
+        return from_seconds(true() + errors["server"])
+
+    house.clock, house.log.server_time = lambda: from_seconds(true() + errors["host"]), server_time
+    in_20_minutes = format_instant(from_seconds(true() + 2 * HOUR + 1_200))
+    async with house.running(house.log):
+        await house.ask(enqueue("work/reminder", due_time=in_20_minutes, command_id="reminder"))
+        await house.ask(enqueue("work/offer", deadline=in_20_minutes, command_id="offer"))
+        true.advance(2 * HOUR)
+        for queue in ("far", "work") if is_busy else ("far",):
+            await house.ask(enqueue(f"{queue}/before", command_id=f"{queue}-before"))
+    errors[wrong] = error
+    for restart in ("at once", "after a pause"):
+        async with house.running(house.log):
+            for partition, queue in enumerate(["work", "far"]):
+                await house.ask(enqueue(f"{queue}/{restart[:2]}", command_id=f"{queue}-{restart[:2]}"))
+                at = parse_instant((await house.transitions(partition))[-1]["at"])
+                assert abs(at / SECOND - true()) < 45, (queue, restart)
+        true.advance(300)
+    assert {event["type"] for event in await house.transitions()} == {"enqueued"}
+
+
+async def test_a_pause_as_long_as_the_servers_known_lag_does_not_vouch_for_the_server(house, host, server):
+    server.advance(-2_400)
+    async with house.running(house.log):
+        await hours_ahead(house, "a")
+    host.advance(2_400)
+    server.advance(2_410)
+    async with house.running(house.log):
+        assert await hours_ahead(house, "b") == 1
 
 
 @pytest.mark.usefixtures("server")

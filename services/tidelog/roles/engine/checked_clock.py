@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from math import inf
 
+from tidelog.core.changelog import POSITION_KEY, saved_position
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
 from tidelog.log.tail import newest_records
@@ -31,8 +32,11 @@ _MAX_WORKERS = 10
 _MAX_NAME = 200
 _MIN_JUMP = SECOND
 _MAX_TAKEOVER_ERROR = 3_600 * SECOND + MAX_CLOCK_DIFFERENCE
-"""At a takeover, a host this close to the server is believed, so that busy and idle partitions choose the
-same clock. Kafka 4 also allows an hour."""
+"""At a takeover, a host this close to the server is believed, unless the earlier owners vouch for the server.
+Kafka 4 also allows an hour."""
+_RECENT = 60 * SECOND
+"""A clock this soon after the newest decision continues the time of that decision's engine. It covers the
+interval between the claims of an idle worker, and the takeover after a crash."""
 _MAX_FIRST_LEAD = 86_400 * SECOND
 """A new partition has no time that would show a jump. It risks this much, since the server may be behind."""
 _RECHECK_INTERVAL = 5 * SECOND
@@ -41,6 +45,10 @@ _RECHECK_INTERVAL = 5 * SECOND
 
 def _monotonic() -> int:
     return round(time.monotonic() * SECOND)
+
+
+def _agree(host: Instant, earliest: int, latest: int) -> bool:
+    return earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE
 
 
 class CheckedClock:
@@ -86,8 +94,8 @@ class CheckedClock:
         self._host_offset, self._check_at = host - monotonic, inf
         if earliest is not None:
             latest = earliest + monotonic - asked_at
-            if not self._highest and host >= latest + _MAX_TAKEOVER_ERROR and (lead := await self._lead()):
-                self._now = max(self._now, Instant(earliest + lead))
+            if not self._highest and not _agree(host, earliest, latest):
+                await self._resume(host, earliest, latest)
             self._compare(host, monotonic, earliest, latest)
         self._advance(host, monotonic)
         if had_agreed and (clocks := self._disagreement) is not None:
@@ -105,18 +113,33 @@ class CheckedClock:
             )
         return had_agreed != (self._disagreement is None)
 
-    async def _lead(self) -> int:
-        """The last owner's lead. The time of its last decision may be too old to tell the clocks apart."""
+    async def _resume(self, host: Instant, earliest: int, latest: int) -> None:
+        """Estimate the time at a takeover. The last decision may be too old to tell the clocks apart."""
         found = await newest_records(self._log, [self._state], timeout=_SEARCH_SECONDS)
-        return int(dict(found[self._state].headers).get(_LEAD_HEADER) or 0) if found else 0
+        lead = dict(found[self._state].headers).get(_LEAD_HEADER) if found else None
+        if earliest - _MAX_TAKEOVER_ERROR < host < latest + _MAX_TAKEOVER_ERROR:
+            if lead is None:
+                decided = await self._newest_decision()
+                recent = range(decided - MAX_CLOCK_DIFFERENCE, decided + _RECENT)
+                self._now = Instant(latest) if latest in recent and host not in recent else host
+            else:
+                self._now = Instant(earliest + int(lead))
+        elif host > latest and lead and int(lead):
+            self._now = max(self._now, Instant(earliest + int(lead)))
+
+    async def _newest_decision(self) -> int:
+        """The time of the newest decision in any partition, so that idle and busy ones choose alike."""
+        topic = self._state.topic
+        states = [TopicPartition(topic, number) for number in range(await self._log.partitions(topic))]
+        found = await newest_records(self._log, states, timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
+        return max((saved_position(record.value or b"").now for record in found.values()), default=0)
 
     def _compare(self, host: Instant, monotonic: int, earliest: int, latest: int) -> None:
         """The server's clock is now between `earliest` and `latest`, since its answer took time."""
         self._server_offset = self._disagreement = None
-        if earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE:
+        if _agree(host, earliest, latest):
             return
-        is_close = earliest - _MAX_TAKEOVER_ERROR < host < latest + _MAX_TAKEOVER_ERROR
-        is_believed = (is_close and not self._highest) or (not self._now and host < latest + _MAX_FIRST_LEAD)
+        is_believed = not self._now and host < latest + _MAX_FIRST_LEAD
         expected = host if is_believed else self._now + monotonic - self._read_at
         server = Instant(min(max(expected, earliest), latest))
         self._disagreement, self._check_at = WrongClock(host, server), monotonic + _RECHECK_INTERVAL
