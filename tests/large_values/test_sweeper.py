@@ -7,15 +7,20 @@ import shutil
 import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 from tests.at_work import BOUND, at_work
+from tests.log.kafka.refuser import Api, Code, Refuser
 from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
 
 from tidelog import ObserverContext, Retry, Signal, StrictContext, outbox
 from tidelog.admin import sweeper
 from tidelog.admin.doctor.examine import Target, examine
+from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
+from tidelog.log.postgres.outbox import Outbox
+from tidelog.roles.observer.offsets import set_offsets
 from tidelog.roles.projector.rebuild import rebuild
 from tidelog.roles.projector.relay import Relay
 
@@ -24,8 +29,8 @@ GRACE = 3_600
 
 
 class SweptSite(OneProcess):
-    def __init__(self, postgres, store, caplog):
-        super().__init__(postgres, large_values=store, large_values_grace=GRACE)
+    def __init__(self, postgres, store, caplog, **settings):
+        super().__init__(postgres, large_values=store, large_values_grace=GRACE, **settings)
         self._caplog = caplog
 
     async def stored(self):
@@ -74,13 +79,17 @@ def store():
 
 
 @pytest.fixture
-async def site(postgres_dsn, store, tmp_path, monkeypatch, caplog):
+def quick_sweeps(monkeypatch, caplog):
     async def stop_after_one_sweep(stop, _seconds):
         stop.set()
 
     monkeypatch.setattr(sweeper, "pause", stop_after_one_sweep)
     monkeypatch.setattr(sweeper, "_MAX_POLL_SECONDS", 0.05)
     caplog.set_level(logging.DEBUG, "tidelog.projector.sweeper")
+
+
+@pytest.fixture
+async def site(postgres_dsn, store, tmp_path, quick_sweeps, caplog):  # noqa: ARG001
     async with SweptSite(postgres_dsn, str(tmp_path) if store == "folder" else store, caplog) as site:
         if store == "folder":
             await site.client.large_values.store.create()
@@ -264,3 +273,24 @@ async def test_nothing_is_deleted_while_the_tables_come_from_another_log(site):
         await site.make_overdue()
         async with site.held_up("the tables come from another log"):
             pass
+
+
+@pytest.mark.usefixtures("quick_sweeps")
+async def test_a_sweep_waits_for_an_observer_whose_coordinator_loads(
+    kafka, postgres_dsn, monkeypatch, caplog
+):
+    async with (
+        await open_log(f"kafka://{kafka.address}") as log,
+        SweptSite(postgres_dsn, "postgres", caplog, prefix=f"test-{uuid4().hex}") as site,
+    ):
+        await log.create_topics(site.topics.specs(2, 1))
+        await (await Outbox.open(postgres_dsn, site.topics.commands, create=True)).close()
+        await set_offsets(log, site.topics, "watch", {0: 0, 1: 0})
+        site.log.groups = log.groups  # only the groups are on Kafka
+        async with site.engine(), site.projector():
+            await site.client.enqueue("any")
+            await site.make_overdue()
+            refuser = Refuser(monkeypatch)
+            refuser.refuse(Api.OFFSET_FETCH, Code.COORDINATOR_LOAD_IN_PROGRESS, times=3)
+            async with site.held_up("the observer 'watch' is behind"):
+                assert refuser.times == 0

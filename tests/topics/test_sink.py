@@ -13,6 +13,7 @@ from aiokafka.errors import KafkaConnectionError
 from aiokafka.partitioner import DefaultPartitioner
 from confluent_kafka.admin import NewPartitions
 from tests.cli.running import SECONDS
+from tests.log.kafka.refuser import Api, Code, Refuser
 from tests.metrics.test_engine import value
 from tests.topics.shop import Shop, until
 from tests.topics.test_source import TRACE
@@ -296,3 +297,20 @@ async def test_metrics_and_doctor_show_a_dead_source_beside_a_running_sink(shop:
             assert value("observer_running", observer=shop.source) == 1
         assert [value("observer_running", observer=name) for name in (shop.sink, shop.source)] == [1, None]
         await until(has_only_the_source_failed)
+
+
+async def test_a_source_and_a_sink_resume_when_their_coordinator_has_loaded(shop: Shop, monkeypatch) -> None:
+    echo(shop, source=shop.orders)
+    await shop.create(shop.orders)
+    await shop.create(shop.shipments)
+    refuser = Refuser(monkeypatch)
+    async with shop.observing():
+        await shop.caught_up(shop.source)
+        await shop.caught_up(shop.sink)
+    for count, group in enumerate([shop.source, shop.sink], 1):
+        await shop.produce((b"k", count))
+        refuser.refuse(Api.OFFSET_FETCH, Code.COORDINATOR_LOAD_IN_PROGRESS, times=6, group=group)
+        async with shop.observing(), shop.working():
+            assert await shop.values(count) == list(range(1, count + 1))
+            await shop.caught_up(shop.source)
+        assert refuser.times == 0

@@ -1,6 +1,7 @@
 """What Tidelog changes in Faust's transport, so that agents can count events.
 
 - It reads committed records only, and only from leaders.
+- It does not take a coordinator's refusal for a group without offsets.
 - The committed offset is that of the first record that was delivered and is not processed yet. Faust derives
   it from consecutive offsets, but each transaction leaves a gap. It then commits too little, or passes a
   record that is still being processed.
@@ -23,7 +24,7 @@ from aiokafka.errors import InvalidConfigurationError, KafkaError, PolicyViolati
 from aiokafka.protocol.metadata import MetadataRequest
 from faust.transport.drivers import aiokafka as driver
 
-from tidelog.log.kafka.patches.consumer import fetch_from_leaders
+from tidelog.log.kafka.patches.consumer import fetch_from_leaders, heed_group_refusals
 from tidelog.log.kafka.topic_configs import MIN_INSYNC
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class _CommittedConsumerThread(driver.AIOKafkaConsumerThread):
         finally:
             self.consumer.in_transaction = writes_in_transactions
         fetch_from_leaders(consumer)
+        heed_group_refusals(consumer)
         return consumer
 
     def topic_partitions(self, topic: str) -> int | None:

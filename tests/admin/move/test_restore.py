@@ -15,6 +15,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from tests.at_work import BOUND, at_work
 from tests.cli.running import Installation
+from tests.log.kafka.refuser import Api, Code, Refuser
 from tests.log.kafka.test_replaced_topics import until
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
@@ -314,6 +315,14 @@ async def test_nothing_is_lost_after_partitions_were_added(site: Site, is_old: b
     assert (unknown.committed[first], watch.committed[first]) == (0, offset)
     ((_, kept),) = (await open_letters(log, new, ["watch"]))["watch"]
     assert (kept.value, kept.offset) == (late.value, offset)
+
+
+async def test_an_observer_keeps_its_offsets_while_its_coordinator_loads(site: Site, monkeypatch) -> None:
+    await set_offsets(site.log, site.old, "watch", {0: 0, 1: 0})
+    refuser = Refuser(monkeypatch)
+    refuser.refuse(Api.OFFSET_FETCH, Code.COORDINATOR_LOAD_IN_PROGRESS, 3, group=site.old.observer_groups)
+    assert (await site.restore(site.old)).observers == ["watch"]
+    assert refuser.times == 0
 
 
 async def test_unread_commands_reach_their_queues_in_order_whatever_their_keys(site: Site) -> None:

@@ -10,6 +10,7 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.conn import AIOKafkaConnection
 from tests.log.conformance.cluster import KafkaCluster
+from tests.log.kafka.refuser import Refuser
 from tests.log.kafka.second_broker import SecondBroker
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
@@ -77,3 +78,8 @@ async def second_broker(kafka_address: str, monkeypatch: pytest.MonkeyPatch):
         )
         yield broker
         await broker.until_disconnected()
+
+
+@pytest.fixture
+def refuser(monkeypatch: pytest.MonkeyPatch) -> Refuser:
+    return Refuser(monkeypatch)

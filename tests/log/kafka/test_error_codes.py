@@ -1,17 +1,19 @@
 """Each error code that Kafka's Java client handles, and whether Tidelog does the same.
 
-The table follows the classes `FetchCollector`, `Sender` and `TransactionManager` there. A real broker gets
-every request except the refused one.
+The table follows the classes `FetchCollector`, `Sender`, `TransactionManager`, `AbstractCoordinator` and
+`ConsumerCoordinator` there. A real broker gets every request except the refused one.
 """
 
 import asyncio
-from enum import IntEnum
+from contextlib import suppress
+from functools import partial
 from uuid import uuid4
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
-from aiokafka.errors import KafkaConnectionError
 from tests.log.conformance.cluster import SECONDS, append, next_values, read_to_end, record, values
+from tests.log.kafka.refuser import Api, Code, refusal
+from tests.roles.engine.house import eventually
 
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -23,57 +25,6 @@ from tidelog.log.port import (
     RecordTooLarge,
     TopicPartition,
 )
-
-
-class Api(IntEnum):
-    PRODUCE = 0
-    FETCH = 1
-    METADATA = 3
-    FIND_COORDINATOR = 10
-    INIT_PRODUCER_ID = 22
-    ADD_PARTITIONS = 24
-    ADD_OFFSETS = 25
-    END_TXN = 26
-    TXN_OFFSET_COMMIT = 28
-
-
-class Code(IntEnum):
-    UNKNOWN_SERVER_ERROR = -1
-    OFFSET_OUT_OF_RANGE = 1
-    CORRUPT_MESSAGE = 2
-    UNKNOWN_TOPIC_OR_PARTITION = 3
-    LEADER_NOT_AVAILABLE = 5
-    NOT_LEADER_OR_FOLLOWER = 6
-    REQUEST_TIMED_OUT = 7
-    REPLICA_NOT_AVAILABLE = 9
-    MESSAGE_TOO_LARGE = 10
-    NETWORK_EXCEPTION = 13
-    COORDINATOR_LOAD_IN_PROGRESS = 14
-    COORDINATOR_NOT_AVAILABLE = 15
-    NOT_COORDINATOR = 16
-    NOT_ENOUGH_REPLICAS = 19
-    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20
-    TOPIC_AUTHORIZATION_FAILED = 29
-    GROUP_AUTHORIZATION_FAILED = 30
-    OUT_OF_ORDER_SEQUENCE_NUMBER = 45
-    INVALID_PRODUCER_EPOCH = 47
-    INVALID_TXN_STATE = 48
-    INVALID_PRODUCER_ID_MAPPING = 49
-    CONCURRENT_TRANSACTIONS = 51
-    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
-    KAFKA_STORAGE_ERROR = 56
-    UNKNOWN_PRODUCER_ID = 59
-    LISTENER_NOT_FOUND = 72
-    FENCED_LEADER_EPOCH = 74
-    UNKNOWN_LEADER_EPOCH = 75
-    OFFSET_NOT_AVAILABLE = 78
-    INVALID_RECORD = 87
-    THROTTLING_QUOTA_EXCEEDED = 89
-    UNKNOWN_TOPIC_ID = 100
-    INCONSISTENT_TOPIC_ID = 103
-    DISCONNECTED = 1_000
-    """Not a code of Kafka: the connection is lost."""
-
 
 _RETRY = None
 _NEW_LEADER = (
@@ -123,51 +74,50 @@ _CASES = {
 }
 
 
-def refusal(struct, code: Code):
-    """The response with which a broker refuses a request."""
-    schema = struct.RESPONSE_TYPE.SCHEMA
-    fields = dict.fromkeys(schema.names, 0)
-    if struct.API_KEY in {Api.PRODUCE, Api.FETCH, Api.ADD_PARTITIONS, Api.TXN_OFFSET_COMMIT}:
-        name = "topics" if "topics" in fields else "errors"
-        _, _, *more = schema.fields[schema.names.index(name)].array_of.fields[1].array_of.names
-        rest = [b"" if each == "message_set" else -1 for each in more]
-        fields[name] = [(topic, [(0, code, *rest)]) for topic, _ in struct.topics]
-    else:
-        fields["error_code"] = code
-    return struct.RESPONSE_TYPE(*fields.values())
-
-
-class Refuser:
-    """Answers the next request of a kind itself, and notes the kinds of the requests from then on."""
-
-    def __init__(self) -> None:
-        self.api, self.code, self.times = None, None, 0
-        self.sent = []
-        self._send = AIOKafkaConnection.send
-
-    def refuse(self, api: Api, code: Code, times: float = 1) -> None:
-        self.api, self.code, self.times, self.sent = api, code, times, []
-
-    async def send(self, connection, request):
-        if self.sent or self.api == request.API_KEY:
-            self.sent.append(request.API_KEY)
-        if self.api != request.API_KEY or not self.times:
-            return await self._send(connection, request)
-        self.times -= 1
-        if self.code is Code.DISCONNECTED:
-            raise KafkaConnectionError
-        return refusal(request.prepare(connection._versions), self.code)  # noqa: SLF001
-
-    @property
-    def before_retry(self) -> list[int]:
-        return self.sent[1 : self.sent.index(self.api, 1)]
-
-
-@pytest.fixture
-def refuser(monkeypatch):
-    refuser = Refuser()
-    monkeypatch.setattr(AIOKafkaConnection, "send", lambda to, what: refuser.send(to, what))
-    return refuser
+_LOADING = "COORDINATOR_LOAD_IN_PROGRESS"
+_EXPELLED = "UNKNOWN_MEMBER_ID ILLEGAL_GENERATION REBALANCE_IN_PROGRESS"
+_OF_MEMBERS = (Api.JOIN_GROUP, Api.SYNC_GROUP, Api.HEARTBEAT, Api.OFFSET_COMMIT, Api.OFFSET_FETCH)
+_DENIED = "denied access"
+_GROUP_TABLE = [
+    # Who asks, the requests, their errors, and the result: the request before the retry, a plain retry, or a
+    # part of the error's message.
+    ("member", [Api.FIND_COORDINATOR], f"{_LOADING} COORDINATOR_NOT_AVAILABLE DISCONNECTED", _RETRY),
+    ("member", _OF_MEMBERS, f"{_NEW_COORDINATOR} DISCONNECTED", Api.FIND_COORDINATOR),
+    ("member", [Api.FIND_COORDINATOR, *_OF_MEMBERS], "GROUP_AUTHORIZATION_FAILED", _DENIED),
+    ("member", [Api.FIND_COORDINATOR, *_OF_MEMBERS], "UNKNOWN_SERVER_ERROR", "unknown"),
+    ("member", [Api.JOIN_GROUP], f"{_LOADING} UNKNOWN_MEMBER_ID REBALANCE_IN_PROGRESS", _RETRY),
+    ("member", [Api.JOIN_GROUP], "INCONSISTENT_GROUP_PROTOCOL", "INCONSISTENT_GROUP_PROTOCOL"),
+    ("member", [Api.JOIN_GROUP], "INVALID_SESSION_TIMEOUT", "TIDELOG_KAFKA_SESSION_TIMEOUT"),
+    ("member", [Api.SYNC_GROUP, Api.HEARTBEAT], _EXPELLED, Api.JOIN_GROUP),
+    ("member", [Api.OFFSET_COMMIT], _EXPELLED, "already rebalanced"),
+    ("member", [Api.OFFSET_COMMIT], "REQUEST_TIMED_OUT", Api.FIND_COORDINATOR),
+    ("member", [Api.OFFSET_COMMIT, Api.OFFSET_FETCH], f"{_LOADING} UNKNOWN_TOPIC_OR_PARTITION", _RETRY),
+    ("member", [Api.OFFSET_COMMIT, Api.OFFSET_FETCH], "TOPIC_AUTHORIZATION_FAILED", _DENIED),
+    ("member", [Api.OFFSET_FETCH], "REQUEST_TIMED_OUT UNSTABLE_OFFSET_COMMIT", _RETRY),
+    # As in Java, a member leaves only once. The group expels it at the end of its session.
+    ("member", [Api.LEAVE_GROUP], f"{_LOADING} {_NEW_COORDINATOR} {_EXPELLED} DISCONNECTED", _RETRY),
+    ("committed", [Api.OFFSET_FETCH], "UNSTABLE_OFFSET_COMMIT UNKNOWN_TOPIC_OR_PARTITION", _RETRY),
+    ("committed", [Api.OFFSET_FETCH], "TOPIC_AUTHORIZATION_FAILED", _DENIED),
+    *(
+        (caller, apis, names, result)
+        for caller, apis in [
+            ("committed", [Api.FIND_COORDINATOR, Api.OFFSET_FETCH]),
+            ("groups", [Api.LIST_GROUPS, Api.FIND_COORDINATOR, Api.DESCRIBE_GROUPS, Api.OFFSET_FETCH]),
+            ("delete_group", [Api.FIND_COORDINATOR, Api.DELETE_GROUPS]),
+        ]
+        for names, result in [
+            (f"{_LOADING} {_NEW_COORDINATOR} DISCONNECTED", _RETRY),
+            ("GROUP_AUTHORIZATION_FAILED", _DENIED),
+            ("UNKNOWN_SERVER_ERROR", "unknown"),
+        ]
+    ),
+]
+_GROUP_CASES = {
+    (caller, api, Code[name]): result
+    for caller, apis, names, result in _GROUP_TABLE
+    for api in apis
+    for name in names.split()
+}
 
 
 async def fetch(log, topic, refuser, code):
@@ -195,7 +145,7 @@ async def commit(log, topic, refuser, api, code):
     return value
 
 
-@pytest.mark.parametrize("api", [api for api in Api if api is not Api.METADATA], ids=lambda api: api.name)
+@pytest.mark.parametrize("api", sorted({api for api, _ in _CASES}), ids=lambda api: api.name)
 async def test_each_error_is_handled_as_by_the_java_client(cluster, log, refuser, api):
     topic = await cluster.new_topic()
     await append(log, record(topic, "first"))
@@ -216,6 +166,89 @@ async def test_each_error_is_handled_as_by_the_java_client(cluster, log, refuser
     assert wrong == {}
     await (await log.writer(topic)).close()  # ends the transaction of a failed writer
     assert [value for value in values(await read_to_end(log, topic)) if value in written] == written
+
+
+async def until_member(member, condition):
+    async with asyncio.timeout(SECONDS):
+        while not condition():
+            await member.changed(timeout=0.01)
+
+
+async def take_part(log, topic, group, refuser, api, code):
+    """Go through the life of a member."""
+    # A member also asks for its offsets when it gets partitions. That request is only noted.
+    refuser.refuse(api, code, times=0 if api is Api.OFFSET_FETCH else 1)
+    member = await log.join(group, topic)
+    try:
+        await until_member(member, lambda: member.assignment)
+        if api is Api.HEARTBEAT:
+            await until_member(member, lambda: refuser.sent.count(api) > 1)
+        await member.commit({0: 7}, timeout=SECONDS)
+        if api is Api.OFFSET_FETCH:
+            await eventually(lambda: refuser.sent)
+            refuser.refuse(api, code)
+        assert await member.committed(0) == 7
+    finally:
+        await member.close()
+
+
+async def administer(log, topic, group, refuser, api, code, *, caller):
+    tp, writer = TopicPartition(topic, 0), await log.writer(topic)
+    await writer.append_and_commit([record(topic, "any")], group, {tp: Committed(7, "")}, timeout=SECONDS)
+    await writer.close()
+    assert await log.committed(group, topic)  # waits for the end of the transaction
+    refuser.refuse(api, code)
+    if caller == "committed":
+        assert await log.committed(group, topic) == {tp: Committed(7, "")}
+    elif caller == "groups":
+        assert [each.committed for each in await log.groups(group)] == [{tp: 7}]
+    else:
+        await log.delete_group(group)
+        assert await log.committed(group, topic) == {}
+
+
+@pytest.mark.parametrize(
+    ("caller", "api"), sorted({case[:2] for case in _GROUP_CASES}), ids=lambda one: getattr(one, "name", one)
+)
+async def test_each_error_of_a_group_is_handled_as_by_the_java_client(cluster, log, refuser, caller, api):
+    topic, wrong = await cluster.new_topic(), {}
+    play = take_part if caller == "member" else partial(administer, caller=caller)
+    for code, expected in [
+        (case[2], each) for case, each in _GROUP_CASES.items() if case[:2] == (caller, api)
+    ]:
+        try:
+            await play(log, topic, f"{topic}-{code.value}.", refuser, api, code)
+        except LogUnavailable as error:
+            if not isinstance(expected, str) or expected.lower() not in str(error).lower():
+                wrong[code.name] = repr(error)
+        else:
+            if expected is not _RETRY and (isinstance(expected, str) or expected not in refuser.before_retry):
+                wrong[code.name] = f"continued with {refuser.sent}"
+        assert refuser.times == 0
+    assert wrong == {}
+
+
+@pytest.mark.parametrize("api", [Api.JOIN_GROUP, Api.HEARTBEAT, Api.OFFSET_FETCH], ids=lambda api: api.name)
+async def test_a_member_recovers_when_it_gets_its_access_back(cluster, log, refuser, api):
+    """An engine keeps one member for as long as it runs."""
+    refuser.refuse(api, Code.GROUP_AUTHORIZATION_FAILED)
+    member = await log.join(topic := await cluster.new_topic(), topic)
+    with pytest.raises(LogUnavailable, match=_DENIED):
+        await until_member(member, lambda: False)
+    await eventually(lambda: refuser.sent.count(api) > 1)
+    async with asyncio.timeout(SECONDS):
+        while not member.assignment:
+            with suppress(LogUnavailable):  # aiokafka may report one refusal twice
+                await member.changed(timeout=0.01)
+
+
+async def test_a_member_names_a_refusal_of_its_offsets_that_lasts(cluster, log, refuser, monkeypatch):
+    member = await log.join(topic := await cluster.new_topic(), topic)
+    await until_member(member, lambda: member.assignment)
+    monkeypatch.setattr("tidelog.log.kafka.connection.REQUEST_SECONDS", 1)
+    refuser.refuse(Api.OFFSET_FETCH, Code.COORDINATOR_LOAD_IN_PROGRESS, times=float("inf"))
+    with pytest.raises(LogUnavailable, match="LOAD_IN_PROGRESS"):
+        await member.committed(0)
 
 
 async def test_a_writer_retries_ever_more_slowly(cluster, log, refuser):

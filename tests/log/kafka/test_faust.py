@@ -115,6 +115,12 @@ def build_and_note(request, version, build=FetchRequest.build):
 
 FetchRequest.build = build_and_note
 """
+REFUSALS = """
+from pytest import MonkeyPatch
+from tests.log.kafka.refuser import Api, Code, Refuser
+
+Refuser(MonkeyPatch()).refuse(Api.OFFSET_FETCH, Code[os.environ["REFUSAL"]], times=10)
+"""
 PAGE = """
 @app.page("/counts/")
 async def page(web, request):
@@ -223,6 +229,24 @@ async def test_a_takeover_misses_no_event_of_a_partition_without_a_commit(stream
         await stream.write(range(4))  # the killed worker still has its partition
         await until(lambda: len(stream.seen("seen")) == 4)
     assert stream.seen("seen") == list(range(4))
+
+
+@pytest.mark.long
+async def test_a_refusal_of_its_offsets_repeats_nothing(stream: Stream, capfd) -> None:
+    root = str(Path(__file__).parents[3])
+    await stream.write(range(4))
+    with stream.worker(HANGING) as worker:
+        await until(lambda: len(stream.seen("seen")) == 4)
+        await stop(worker)
+    await stream.write(range(4, 8))
+    with stream.worker(HANGING + REFUSALS, PYTHONPATH=root, REFUSAL="COORDINATOR_LOAD_IN_PROGRESS") as worker:
+        await until(lambda: {6, 7} <= set(stream.seen("seen")))
+        await stop(worker)
+    assert stream.seen("seen") == list(range(8))
+    with stream.worker(HANGING + REFUSALS, PYTHONPATH=root, REFUSAL="GROUP_AUTHORIZATION_FAILED") as worker:
+        await until(lambda: worker.poll() is not None)
+    assert "GroupAuthorizationFailedError" in capfd.readouterr().err
+    assert stream.seen("seen") == list(range(8))
 
 
 def on_port(port: int) -> str:

@@ -87,6 +87,7 @@ _RETRY_SECONDS: Final = 0.05
 _FENCED: Final = "currently fenced"
 """Part of the message for a broker that is rejoining the cluster and cannot hold new topics yet. Kafka gives
 it the error code of a wrong replication factor, so only the message tells the two apart."""
+_OFFSETS_TOPIC: Final = "__consumer_offsets"
 _NO_ERROR: Final = 0
 _UNSTABLE_OFFSET_COMMIT: Final = 88
 _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTopicError.errno})
@@ -290,6 +291,8 @@ class KafkaAdmin:
                     for name, kind, *_ in response.groups
                     if name.startswith(prefix) and kind in _CONSUMER_GROUPS
                 }
+            if prefix not in names:  # a caller that asks for one group does not need the other coordinators
+                await self._check_coordinators({broker[0] for broker in metadata.brokers})
             return await gather(self._describe_group(name) for name in sorted(names))
 
         return await self._retry(f"describing the consumer groups {prefix}*", request)
@@ -494,12 +497,20 @@ class KafkaAdmin:
             found[name] = {entry[0]: entry[1] for entry in entries if entry[1] is not None}
         return found
 
+    async def _check_coordinators(self, asked: Collection[int]) -> None:
+        """A list silently omits the groups without a coordinator. Their topic shows that, if ACLs allow."""
+        topics = await self._request_metadata([_OFFSETS_TOPIC])
+        leaders = [part["leader"] for topic in topics.values() for part in topic["partitions"]]
+        if not asked or any(leader not in asked for leader in leaders):
+            raise LeaderNotAvailableError(f"a partition of {_OFFSETS_TOPIC} has no leader")
+
     async def _describe_group(self, name: str) -> GroupDescription:
         coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, name)
         response = await self._send(DescribeGroupsRequest([name]), coordinator)
         ((code, _name, state, _kind, _protocol, members, *_),) = response.groups
         _raise_for(code, name)
         response = await self._send(OffsetFetchRequest(name, None), coordinator)
+        _raise_for(response.error_code, name)
         committed: dict[TopicPartition, int] = {}
         notes: dict[TopicPartition, str] = {}
         for topic, partitions in response.topics:

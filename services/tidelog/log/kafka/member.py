@@ -16,7 +16,7 @@ from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
-from tidelog.log.kafka.patches.consumer import rejoin_group
+from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group, restart_group_tasks
 from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
 from tidelog.util.threads import LoopThread
@@ -177,6 +177,7 @@ class KafkaMember(SignalledMember):
             max_partition_fetch_bytes=1,  # for the moment before an assigned partition is paused
         )
         await self._connection.start(client, f"joining the group {self._group!r}")
+        heed_group_refusals(client)
         self._client = client
         client.subscribe([self._topic], listener=_Listener(self))
         self._tasks = [asyncio.create_task(self._poll()), asyncio.create_task(self._watch_refusals())]
@@ -191,6 +192,7 @@ class KafkaMember(SignalledMember):
                     await self._client.getmany(timeout_ms=0)
                 except Exception as error:  # noqa: BLE001  the member must continue to poll to stay in the group
                     self._failure = self._connection.unavailable(action, error, self._client)
+                    restart_group_tasks(self._client)
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _watch_refusals(self) -> None:
@@ -217,7 +219,8 @@ class KafkaMember(SignalledMember):
             rejoin_group(self._client)
 
     async def _read_committed(self, partition: int) -> int | None:
-        async with self._connection.request(f"reading the offset of the group {self._group!r}"):
+        action = f"reading the offset of the group {self._group!r}"
+        async with self._connection.request(action, client=self._client):
             offset: int | None = await self._client.committed(self._tp(partition))
         return offset
 

@@ -14,7 +14,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.structs import ConsumerRecord, TopicPartition
 
 from tidelog.log.kafka.patches.lifecycle import broker_client
-from tidelog.log.kafka.patches.retries import error_code
+from tidelog.log.kafka.patches.retries import check_group_response, error_code
 
 _VERSION: Final = 10
 _REFUSED_SECONDS: Final = 0.05
@@ -51,6 +51,19 @@ def fetch_from_leaders(consumer: AIOKafkaConsumer) -> None:
         return response
 
     client.send = send_to_leader  # type: ignore[method-assign] # Faust has no BrokerClient
+
+
+def heed_group_refusals(consumer: AIOKafkaConsumer) -> None:
+    """Make a consumer repeat a request that its coordinator refuses temporarily, and fail otherwise."""
+    client = broker_client(consumer)
+    send = client.send
+
+    async def send_and_check(node_id: int, request: Request, **options: int) -> Response:
+        response = await send(node_id, request, **options)
+        check_group_response(response, consumer._group_id)
+        return response
+
+    client.send = send_and_check  # type: ignore[method-assign] # Faust has no BrokerClient
 
 
 def fetch_after_metadata(consumer: AIOKafkaConsumer) -> None:
@@ -109,6 +122,15 @@ def take_fetched(
 def rejoin_group(consumer: AIOKafkaConsumer) -> None:
     """Start a rebalance. aiokafka's public way is a new subscription, which drops the assignment at once."""
     consumer._coordinator.request_rejoin()
+
+
+def restart_group_tasks(consumer: AIOKafkaConsumer) -> None:
+    """Resume the heartbeats and the lookup of offsets. aiokafka would repeat their last error forever."""
+    coordinator = consumer._coordinator
+    if coordinator._heartbeat_task and coordinator._heartbeat_task.done():
+        coordinator.request_rejoin()
+    elif coordinator._commit_refresh_task and coordinator._commit_refresh_task.done():
+        coordinator.start_commit_offsets_refresh_task(consumer._subscription.subscription.assignment)
 
 
 def _skip_empty_control_batches() -> None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from aiokafka.errors import for_code
 from aiokafka.protocol.api import Response
 
-PRODUCE, FETCH, FIND_COORDINATOR = 0, 1, 10
+PRODUCE, FETCH, FETCH_OFFSETS, FIND_COORDINATOR, JOIN_GROUP = 0, 1, 9, 10, 11
 INIT_PRODUCER_ID, ADD_PARTITIONS, ADD_OFFSETS, END_TRANSACTION, COMMIT_OFFSETS = 22, 24, 25, 26, 28
 """The keys of requests in Kafka's protocol."""
 
-_NOT_LEADER, _NO_COORDINATOR, _NOT_COORDINATOR = 6, 15, 16
+_NOT_LEADER, _NO_COORDINATOR, _NOT_COORDINATOR, _REBALANCING = 6, 15, 16, 27
 _RETRIABLE: Final = frozenset(
     {2, 3, 5, 6, 7, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 72, 74, 75, 78, 88, 89, 100, 103}
 )
@@ -46,6 +47,20 @@ def error_code(response: Response) -> int:
                 if part[1]:
                     return int(part[1])
     return int(fields["error_code"]) if "error_code" in fields else 0
+
+
+def check_group_response(response: Response, group: str) -> None:
+    """Raise the refusals that aiokafka's consumer misreads. It then looks for the coordinator again.
+
+    A broker that refuses to tell a group's offsets lists no partition, which aiokafka takes for a new group.
+    It also takes a rebalance during a join for a fatal error.
+    """
+    if response.API_KEY == FETCH_OFFSETS:
+        codes = [error_code(response), *(part[3] for _, parts in response.topics for part in parts)]
+        if code := next(filter(None, codes), 0):
+            raise for_code(_NOT_COORDINATOR if code in _RETRIABLE else code)(group)
+    elif response.API_KEY == JOIN_GROUP and response.error_code == _REBALANCING:
+        raise for_code(_REBALANCING)(group)
 
 
 def replace_retriable_errors(response: Response) -> None:
