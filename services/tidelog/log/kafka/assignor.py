@@ -21,6 +21,7 @@ class _Share(msgspec.Struct):
     """The partitions that a member got, and the number of that rebalance. Of two claims, the later counts.
 
     `declined` are the partitions that it cannot serve. A member sends `copies`, and the leader `duties`.
+    A member `is_back` for a while after it has lost contact with the group.
     """
 
     rebalance: int = 0
@@ -28,6 +29,7 @@ class _Share(msgspec.Struct):
     declined: list[int] = []
     copies: Copies | None = None
     duties: Duties | None = None
+    is_back: bool = False
 
 
 class StickyAssignor:
@@ -39,6 +41,7 @@ class StickyAssignor:
 
     Attributes:
         declined, copies: as in `Member.decline` and `Member.announce`. The next rebalance sends them.
+        is_back: whether the member has just regained contact with its group. The next rebalance sends it.
         duties: those of the last rebalance.
     """
 
@@ -49,21 +52,25 @@ class StickyAssignor:
         self.declined: frozenset[int] = frozenset()
         self.copies = copies
         self.duties: Duties | None = None
-        self._announced = self.declined, self.copies
+        self.is_back = False
+        self._announced = self.declined, self.is_back, self.copies
 
     @property
     def has_news(self) -> bool:
         """Whether the group needs a rebalance. A member that is alone sends its copies when another joins."""
-        declined, copies = self._announced
-        return declined != self.declined or (
+        declined, is_back, copies = self._announced
+        has_waited = is_back and not self.is_back
+        return (declined != self.declined or has_waited) or (
             copies != self.copies and not (self.duties and self.duties.is_alone)
         )
 
     def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
         """What this member sends when it joins."""
-        declined, copies = self._announced = self.declined, self.copies
+        declined, is_back, copies = self._announced = self.declined, self.is_back, self.copies
         warming = [_NO_PARTITION] if copies is not None and copies.is_warming else []
-        share = msgspec.structs.replace(self._share, declined=[*warming, *sorted(declined)], copies=copies)
+        share = msgspec.structs.replace(
+            self._share, declined=[*warming, *sorted(declined)], copies=copies, is_back=is_back
+        )
         return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(share))
 
     def assign(
@@ -79,14 +86,18 @@ class StickyAssignor:
             current = {partition: name for name in names for partition in shares[name].partitions}
             count = len(cluster.partitions_for_topic(topic) or ())
             owners, duties = _assign_to_able(count, {name: shares[name] for name in names}, current)
+            if _awaits_others(shares.values()) and len(current) < count:
+                owners = current
             for partition, name in sorted(owners.items()):
                 assigned[name].setdefault(topic, []).append(partition)
         rebalance = shares[oldest_first[-1]].rebalance + 1
+        # A broker that has just started reports no partitions. The members keep their claims for later.
+        kept = {} if any(assigned.values()) else {name: share.partitions for name, share in shares.items()}
         return {
             name: ConsumerProtocolMemberAssignment(
                 _VERSION,
                 list(by_topic.items()),
-                msgspec.json.encode(_Share(rebalance, duties=duties.get(name))),
+                msgspec.json.encode(_Share(rebalance, kept.get(name, []), duties=duties.get(name))),
             )
             for name, by_topic in assigned.items()
         }
@@ -94,13 +105,19 @@ class StickyAssignor:
     def on_assignment(self, assignment: ConsumerProtocolMemberAssignment) -> None:
         """Remember this member's share for the next rebalance."""
         answer = _read(assignment.user_data)
-        self._share = _Share(answer.rebalance, [tp.partition for tp in assignment.partitions()])
+        partitions = [tp.partition for tp in assignment.partitions()]
+        self._share = _Share(answer.rebalance, partitions or answer.partitions)
         self.duties = answer.duties
 
 
 def copies_in(metadata: bytes) -> Copies | None:
     """The copies that a member has announced, from its metadata in the description of a group."""
     return _read(ConsumerProtocolMemberMetadata.decode(metadata).user_data).copies if metadata else None
+
+
+def _awaits_others(shares: Iterable[_Share]) -> bool:
+    """Whether no member has stayed in contact, so that missing owners are probably about to return too."""
+    return {share.is_back for share in shares if share.rebalance} == {True}
 
 
 def _assign_to_able(

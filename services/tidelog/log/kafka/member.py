@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
@@ -16,6 +17,7 @@ from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
+from tidelog.log.kafka.contact import GroupContact
 from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group, restart_group_tasks
 from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
@@ -74,6 +76,12 @@ class KafkaMember(SignalledMember):
         self._tasks: list[asyncio.Task[None]] = []
         self._reporting: asyncio.Task[None] | None = None
         self._assignor = StickyAssignor(copies)
+        self._contact = GroupContact(
+            connection.session_seconds,
+            lambda end: self._call(partial(self._set_session, end)),
+            self._set_back,
+        )
+        self._session_end = -inf
         self._failure: LogError | None = None
         self._assigned: frozenset[int] | None = None
         self.closed = False
@@ -91,6 +99,10 @@ class KafkaMember(SignalledMember):
             await member.close()
             raise
         return member
+
+    @property
+    def is_in_contact(self) -> bool:
+        return time.monotonic() < self._session_end
 
     async def changed(self, *, timeout: float) -> bool:
         self._check_open()
@@ -178,6 +190,7 @@ class KafkaMember(SignalledMember):
         )
         await self._connection.start(client, f"joining the group {self._group!r}")
         heed_group_refusals(client)
+        self._contact.watch(client)
         self._client = client
         client.subscribe([self._topic], listener=_Listener(self))
         self._tasks = [asyncio.create_task(self._poll()), asyncio.create_task(self._watch_refusals())]
@@ -211,8 +224,13 @@ class KafkaMember(SignalledMember):
         """Called by the listener with the new assignment."""
         self._client.pause(*assigned)
         partitions = frozenset(tp.partition for tp in assigned)
-        self._call(partial(self._set_assignment, partitions, self._assignor.duties))
+        session_end = self._contact.renew(time.monotonic())
+        self._call(partial(self._set_assignment, partitions, self._assignor.duties, session_end))
         self._tell_group()  # aiokafka forgets a request that comes while it joins
+
+    def _set_back(self, is_back: bool) -> None:
+        self._assignor.is_back = is_back and self._assignor.copies is not None
+        self._tell_group()
 
     def _tell_group(self) -> None:
         if self._assignor.has_news:
@@ -261,8 +279,11 @@ class KafkaMember(SignalledMember):
     def _set_caller_ran(self) -> None:
         self._caller_ran_at = time.monotonic()
 
-    def _set_assignment(self, partitions: frozenset[int], duties: Duties | None) -> None:
-        self._assigned, self._next_duties = partitions, duties
+    def _set_session(self, end: float) -> None:
+        self._session_end = end
+
+    def _set_assignment(self, partitions: frozenset[int], duties: Duties | None, session_end: float) -> None:
+        self._assigned, self._next_duties, self._session_end = partitions, duties, session_end
         self._refresh()
         self._signal.set()
 
