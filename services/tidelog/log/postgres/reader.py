@@ -31,6 +31,12 @@ PUBLISH: Final = f"SELECT * FROM tidelog_log.publish($1::text[]::integer[], {PUB
 _READ: Final = (
     "SELECT * FROM tidelog_log.publish_and_read($1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5)"
 )
+_PUBLISH_AND_READ_FEW: Final = f"""
+WITH found AS ({_READ})
+SELECT * FROM found WHERE end_offset IS NOT NULL OR NOT EXISTS (SELECT FROM found WHERE is_limit)
+"""  # noqa: S608
+_FEW_BYTES: Final = 32 * 1024
+"""So much fits into the server's socket, so the server commits without waiting for its client."""
 _READ_STORED: Final = f"""
 SELECT asked.*, "offset", appended_at, key, value, headers, block
 FROM unnest($1::text[]::integer[], $2::text[]::bigint[], $3::text[]::integer[]) AS asked (id, first, count),
@@ -141,15 +147,7 @@ class PostgresReader(SignalledReader):
         limit = self._session.traffic.reads
 
         async def read() -> list[Record]:
-            rows = await self._session.fetch(
-                _READ,
-                as_array(self._ids[tp] for tp in wanted),
-                as_array(wanted.values()),
-                PUBLISHED_AT_ONCE,
-                max_records,
-                min(limit.size, MAX_READ_BYTES),
-                is_short=True,
-            )
+            rows = await self._fetch(wanted, max_records, min(limit.size, MAX_READ_BYTES))
             return self._accept(wanted, rows, max_records)
 
         try:
@@ -157,6 +155,20 @@ class PostgresReader(SignalledReader):
         except BaseException:
             self._unread |= wanted.keys()
             raise
+
+    async def _fetch(self, wanted: Mapping[TopicPartition, int], max_records: int, max_bytes: int) -> Rows:
+        """The bounds, then the rows. Publishing takes a lock, so many rows get their own statement."""
+        offsets = {self._ids[tp]: offset for tp, offset in wanted.items()}
+        places = as_array(offsets), as_array(offsets.values())
+        fetch = partial(self._session.fetch, is_short=True)
+        while True:
+            few = await fetch(_PUBLISH_AND_READ_FEW, *places, PUBLISHED_AT_ONCE, max_records, _FEW_BYTES)
+            if len(few) > len(wanted) or all(offsets[id_] >= end for id_, _, end, *_ in few):
+                return few
+            many = await fetch(_READ, *places, 0, max_records, max_bytes)
+            # After a crash in between, the offsets must be given again.
+            if all(now["end_offset"] >= then["end_offset"] for then, now in zip(few, many, strict=False)):
+                return many
 
     async def _take_newest(
         self, tp: TopicPartition, offset: int, length: int, max_records: int

@@ -279,7 +279,7 @@ END $$;
 -- ======== 2. Publish and read =======================================================================================
 
 -- Give offsets to the committed records that have none, to at most `max_rows` rows and blocks in each partition, and
--- return the bounds of the partitions. `001_log.sql` explains why ids are not offsets.
+-- return the bounds of the partitions. `001_log.sql` explains why ids are not offsets. With 0 rows it takes no lock.
 CREATE OR REPLACE FUNCTION publish(partition_ids integer[], max_rows integer)
 RETURNS TABLE (partition_id integer, start_offset bigint, end_offset bigint)
 LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
@@ -323,13 +323,15 @@ BEGIN
                     WHERE r.partition_id = p AND r.id >= tail.next_id ORDER BY r.id LIMIT max_rows
                 )
             ) r;
-            EXIT WHEN is_locked OR found_length = 0;
+            EXIT WHEN is_locked OR found_length = 0 OR max_rows = 0;
             -- There are new records: lock the partition and search again. This is no row lock, because that would
             -- give this transaction its id too early (see below).
             PERFORM pg_advisory_xact_lock(1910374402, p);
             is_locked := true;
         END LOOP;
-        IF found_length > 0 THEN
+        IF max_rows = 0 THEN
+            found_length := 0;
+        ELSIF found_length > 0 THEN
             tail.gaps := tail.gaps - found_ranges
                 + int8multirange(int8range(tail.next_id, greatest(tail.next_id, upper(found_ranges))))
                 - found_ranges;
@@ -1105,7 +1107,7 @@ BEGIN
         RETURN;
     END IF;
     -- If the caller's host dies, the server notices the lost connection only much later.
-    PERFORM set_config('idle_in_transaction_session_timeout', '30s', true);
+    PERFORM set_config('idle_in_transaction_session_timeout', '25s', true);
     SELECT array_agg(b.partition_id), array_agg(b.start_offset) INTO ids, starts FROM publish(ids, 20000) b;
     RETURN QUERY SELECT r.partition_id, r."offset", r.key, r.value FROM read(ids, starts, max_records, max_bytes) r;
 END $$;

@@ -1,0 +1,1 @@
+-- `publish` takes no lock if `max_rows` is 0.
