@@ -15,6 +15,7 @@ from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import QueueEvent, ScheduleEvent, Transition
 from tidelog_projections.errors import Unstorable
+from tidelog_projections.postgres.connection import SCHEMA
 from tidelog_projections.postgres.lookups import SETTINGS, joined
 from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
@@ -55,9 +56,12 @@ _UNSTORABLE: Final = (
 # No need to wait for the disk: if a commit is lost, so is its position, and the batch is read again.
 _SETTINGS: Final = {"synchronous_commit": "off", **SETTINGS}
 _SET: Final = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in _SETTINGS.items())
+# The idle limit is for a successor with another role, which may not end this session. A rebuild has its own.
 _BEGIN: Final = (
     f"SELECT set_config('search_path', $1, true), {_SET},"
-    f" pg_advisory_xact_lock_shared($2), to_regclass($1 || '.{STORED_TRANSITIONS}') IS NOT NULL AS has_view"
+    f" pg_advisory_xact_lock_shared($2), to_regclass($1 || '.{STORED_TRANSITIONS}') IS NOT NULL AS has_view,"
+    f" CASE WHEN $1 = '{SCHEMA}' THEN set_config('idle_in_transaction_session_timeout', '25s', true) END,"
+    " CASE WHEN $3 THEN set_config('lock_timeout', '1s', true) END"
 )
 _LOCK_POSITION: Final = (
     f"SELECT {POSITION_COLUMNS}, updated_at FROM projection_position WHERE partition = $1 FOR UPDATE"
@@ -153,7 +157,7 @@ async def apply(
 
     async def write(live: LiveJobs | None) -> ProjectionPosition:
         async with connection.transaction():
-            history_table = await begin(connection, schema)
+            history_table = await begin(connection, schema, gives_way=batch.gives_way)
             start, written_at = await _lock_position(connection, batch.partition)
             new = advance(start, batch)
             if new.position == start:
@@ -202,12 +206,12 @@ async def apply(
         ) from error
 
 
-async def begin(connection: Connection, schema: str) -> str:
+async def begin(connection: Connection, schema: str, *, gives_way: bool = False) -> str:
     """Set the schema of the caller's transaction. No rebuild can replace it until the transaction ends.
 
     Returns the table to which transitions are written.
     """
-    [row] = await connection.fetch(_BEGIN, schema, SWAP_LOCK)
+    [row] = await connection.fetch(_BEGIN, schema, SWAP_LOCK, gives_way)
     return STORED_TRANSITIONS if row["has_view"] else ALL_TRANSITIONS
 
 

@@ -38,6 +38,10 @@ class QueryTimeout(ProjectionUnavailable):
     """Postgres responds, but this query took too long. Others may be faster."""
 
 
+class RowsLocked(ProjectionUnavailable):
+    """Another transaction holds a lock that a batch needs. Nothing of the batch was written."""
+
+
 class ProjectionRefused(ProjectionError):
     """Postgres rejected the connection or a statement.
 

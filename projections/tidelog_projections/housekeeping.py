@@ -9,6 +9,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.apply import begin
 from tidelog_projections.errors import ProjectionRefused, QueryTimeout
 from tidelog_projections.postgres.connection import SCHEMA
+from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.statements import row_count
 from tidelog_projections.tables import statistics
 
@@ -49,6 +50,7 @@ async def delete_old(postgres: Postgres, now: Instant) -> None:
 
     A row is old only if both `now` and the server's clock say so.
     """
+    await postgres.run(partial(end_silent, lock=_HOUSEKEEPING_LOCK))
     now = min(now, await postgres.run(lambda connection: connection.fetchval("SELECT now()")))
     limits = {statement: Instant(now - kept) for statement, kept in _KEPT.items()}
     errors = []

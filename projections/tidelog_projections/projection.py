@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
+import asyncpg
+
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
@@ -16,10 +18,12 @@ from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections import apply, housekeeping
+from tidelog_projections.errors import RowsLocked
 from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.postgres.migration import SCHEMA_VERSION, upgrade
+from tidelog_projections.postgres.migration import SCHEMA_VERSION, SWAP_LOCK, upgrade
 from tidelog_projections.postgres.polling import SharedPoll
+from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.wakeups import Waker
 from tidelog_projections.read import payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
@@ -175,21 +179,28 @@ class Projection:
 
         Raises:
             BatchesLost: Postgres lacks `batch.previous`. Nothing was written.
+            RowsLocked: the batch has given way. Nothing was written.
             SequenceGap: an event is missing. Nothing was written.
             Unstorable: Postgres cannot store a value in the events. Nothing was written.
         """
-        return await self._postgres.run(
-            lambda connection: apply.apply(
-                connection,
-                batch,
-                schema=SCHEMA,
-                history=self._history,
-                archive=self._archive,
-                now=now,
-                names=self._names,
-                live=self._live,
-            )
-        )
+
+        async def write(connection: Connection) -> ProjectionPosition:
+            try:
+                return await apply.apply(
+                    connection,
+                    batch,
+                    schema=SCHEMA,
+                    history=self._history,
+                    archive=self._archive,
+                    now=now,
+                    names=self._names,
+                    live=self._live,
+                )
+            except asyncpg.LockNotAvailableError as error:
+                await end_silent(connection, SWAP_LOCK)
+                raise RowsLocked(f"another transaction holds a lock in Postgres at {self.address}") from error
+
+        return await self._postgres.run(write)
 
     async def positions(self) -> dict[Partition, ProjectionPosition]:
         """The position in each partition that the projection has begun to read."""

@@ -21,6 +21,7 @@ from tidelog_projections.errors import LockLost, ProjectionRefused, RebuildRunni
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
 from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive, long_transaction
 from tidelog_projections.postgres.migration import SWAP_LOCK
+from tidelog_projections.postgres.silence import SILENCE_SECONDS
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.read.lost_changes import Forks
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
@@ -122,7 +123,7 @@ class Rebuild:
         """
         busy = RebuildRunning(
             f"another process is rebuilding the projection at {postgres.address}: wait for it. If it hangs,"
-            f" it loses its lock after {SILENT_SECONDS} s"
+            f" it loses its lock after {SILENCE_SECONDS} s"
         )
         async with exclusive(postgres, REBUILD_LOCK, busy) as lock, postgres.session() as connection:
             async with _fenced(connection, lock):
@@ -265,6 +266,7 @@ async def _fenced(connection: Connection, lock: ExclusiveLock) -> AsyncIterator[
     await lock.check()
     async with long_transaction(connection):
         await connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{SILENT_SECONDS}s'")
+        await lock.vouch_for(connection)
         yield
         await lock.check()
 

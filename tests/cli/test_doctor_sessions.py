@@ -89,6 +89,7 @@ def test_it_names_the_holder_at_the_end_of_a_chain_of_locks(doctor, server, monk
         warning = doctor()
         assert f"a lock of the session {backup.info.backend_pid} (pg_dump" in warning
         assert "migration" not in warning
+        assert "-> End it" in warning  # a frozen process never finishes
         follow(warning, admin)
         assert all(each.result(30) for each in waiting)
 

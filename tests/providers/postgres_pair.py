@@ -9,7 +9,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -183,6 +183,14 @@ class Pair:
         for server in (self.standby, self.primary):
             server.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")
             server.sql("SELECT pg_reload_conf()")
+
+
+@contextmanager
+def running_server() -> Iterator[Server]:
+    """Run a single server, which its clients reach directly over TCP."""
+    with server_folder() as folder, closing(Server(folder / "a")) as server:
+        server.create()
+        yield server
 
 
 @contextmanager

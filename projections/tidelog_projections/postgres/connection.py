@@ -126,8 +126,9 @@ class Postgres:
     async def session(self) -> AsyncIterator[Connection]:
         """Lend a connection for work that is not idempotent. Raises as `run` does, but never retries."""
         try:
-            async with self._acquire() as connection:
-                yield connection
+            with self.connector.watching():
+                async with self._acquire() as connection:
+                    yield connection
         except ERRORS as error:
             raise self._explained(error) from error
 

@@ -4,6 +4,8 @@ An open connection stays on its server, even after the name has moved on. That s
 standby, or may be silent. So while a statement is slow, or while the only server found is read-only, the
 connector looks every few seconds where a new connection leads. Once that is another primary, it closes the
 connections to all other servers, and their statements fail as after any lost connection.
+
+A slow statement may also wait for the lock of a frozen process, so each look ends those: see `silence.py`.
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ import asyncpg
 
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.postgres.address import provided
-from tidelog_projections.postgres.asyncpg_driver import ERRORS, lose, open_connection
+from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, lose, open_connection
 from tidelog_projections.postgres.jit import look_up_types
+from tidelog_projections.postgres.silence import KEEPALIVES, MARK_SESSION, end_silent
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.address import Host, PostgresAddress
@@ -150,7 +153,7 @@ class Connector:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Look for another primary while the block is slow."""
+        """Look for another primary, and for silent holders of locks, while the block is slow."""
         token = object()
         self._began[token] = time.monotonic()
         if self._timer is None:
@@ -177,8 +180,13 @@ class Connector:
             self._looking = asyncio.create_task(self._look(), name="tidelog looks for the primary")
 
     async def _look(self) -> None:
-        with suppress(*ERRORS):
-            (await self._find_server()).terminate()
+        with suppress(*ERRORS, *CLOSED_ERRORS):
+            connection = await self._find_server()
+            try:
+                async with asyncio.timeout(_SLOW_SECONDS):
+                    await end_silent(connection)
+            finally:
+                connection.terminate()
         await asyncio.sleep(_SLOW_SECONDS)
 
     async def _look_up_address(self) -> None:
@@ -250,7 +258,7 @@ class Connector:
         was_pooled = self.server is not None and self.server.is_pooled
         connection = await self._open_connection(host, is_pooled=was_pooled)
         try:
-            is_pooled = not await _set_up_if_direct(connection)
+            is_pooled = not await _set_up_if_direct(connection, self.address)
             if is_pooled and not was_pooled:
                 connection.terminate()
                 connection = await self._open_connection(host, is_pooled=True)
@@ -285,15 +293,19 @@ class Connector:
         )
 
 
-async def _set_up_if_direct(connection: Connection) -> bool:
+async def _set_up_if_direct(connection: Connection, address: PostgresAddress) -> bool:
     """Change the settings of a session in one round trip. Behind a pooler, return False instead."""
+    given = " ".join([*address.settings, address.settings.get("options", "")])
+    wanted = {name: value for name, value in KEEPALIVES.items() if name not in given}
+    changes = "".join(f"set_config('{name}', '{value}', false), " for name, value in wanted.items())
     # A pooler gives its clients a made-up process id. Without arguments, nothing is prepared.
-    no_jit = f"set_config('jit', 'off', false) WHERE pg_backend_pid() = {connection.get_server_pid()}"
+    changes += f"{MARK_SESSION}, set_config('jit', 'off', false)"
+    changes += f" WHERE pg_backend_pid() = {connection.get_server_pid()}"
     with suppress(asyncpg.InvalidParameterValueError, asyncpg.UndefinedObjectError):
         # Ends a statement that waits for a lock after its client has gone. Some systems lack it.
         check = "set_config('client_connection_check_interval', '2s', false)"
-        return await connection.execute(f"SELECT {check}, {no_jit}") == "SELECT 1"
-    return await connection.execute(f"SELECT {no_jit}") == "SELECT 1"
+        return await connection.execute(f"SELECT {check}, {changes}") == "SELECT 1"
+    return await connection.execute(f"SELECT {changes}") == "SELECT 1"
 
 
 def _successful(attempts: Iterable[_Attempt]) -> list[_Attempt]:

@@ -3,8 +3,8 @@
 All four follow one rule: take the lock, prove that the target is empty or their own unfinished work, and only
 then write. Looking creates nothing, and a refusal changes nothing.
 
-A holder that is silent for a minute loses the lock, so a frozen process blocks nobody for longer. It may wake
-up at any line, so the lock alone does not stop its writes. Each write needs a fence as well:
+A holder that is silent for a minute loses the lock, and sooner if another process wants it (`silence.py`). It
+may wake up at any line, so the lock alone does not stop its writes. Each write needs a fence as well:
 
 - In Postgres, the transaction calls `check` before it commits. It holds its row and table locks by then, so a
   successor comes after it.
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog_projections.errors import LockLost, ProjectionError
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
+from tidelog_projections.postgres.silence import VOUCHED_LOCK, end_silent
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection, Postgres
@@ -35,6 +36,7 @@ NO_TIME_LIMITS: Final = (
     " WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')"
 )
 """Lifts the limits of a database role for one transaction. Servers before Postgres 17 lack the last one."""
+_TRY_LOCK: Final = "SELECT pg_backend_pid() WHERE pg_try_advisory_xact_lock($1)"
 _HEARTBEAT_SECONDS: Final = 2.0
 _RETRY_SECONDS: Final = 0.2
 
@@ -42,10 +44,15 @@ _RETRY_SECONDS: Final = 0.2
 class ExclusiveLock:
     """A lock that this process has taken, and may have lost since."""
 
-    def __init__(self, connection: Connection, address: str) -> None:
+    def __init__(self, connection: Connection, address: str, pid: int) -> None:
         self._connection = connection
+        self._pid = pid
         self._address = address
         self._turn = asyncio.Lock()
+
+    async def vouch_for(self, connection: Connection) -> None:
+        """Keep the transaction of another connection from counting as silent while this process runs."""
+        await connection.execute(f"SELECT pg_advisory_xact_lock_shared({VOUCHED_LOCK}, {self._pid})")
 
     async def check(self) -> None:
         """Raise `LockLost` unless this process has held the lock without interruption."""
@@ -68,14 +75,14 @@ async def exclusive(
     async with postgres.session() as connection:
         try:
             is_waiting = False
-            while not await _try_lock(connection, key):
+            while (pid := await _try_lock(connection, key)) is None:
                 if time.monotonic() >= deadline:
                     raise busy
                 if not is_waiting:
                     _logger.warning("%s Waiting for up to %g s.", busy, wait_seconds)
                 is_waiting = True
                 await asyncio.sleep(_RETRY_SECONDS)
-            lock = ExclusiveLock(connection, postgres.address)
+            lock = ExclusiveLock(connection, postgres.address, pid)
             heartbeat = asyncio.create_task(_keep(lock), name="tidelog lock")
             try:
                 yield lock
@@ -97,19 +104,20 @@ async def long_transaction(connection: Connection) -> AsyncIterator[None]:
         yield
 
 
-async def _try_lock(connection: Connection, key: int) -> bool:
-    """Try to take the lock, in a transaction that stays open. Returns whether the lock was taken.
+async def _try_lock(connection: Connection, key: int) -> int | None:
+    """Try to take the lock, in a transaction that stays open. Returns the id of its session, or None.
 
     A session lock would not do, because a pooler may switch server connections between transactions.
     """
+    await end_silent(connection, key)
     await connection.execute(
         f"BEGIN ISOLATION LEVEL READ COMMITTED; {NO_TIME_LIMITS};"
         f" SET LOCAL idle_in_transaction_session_timeout = '{SILENT_SECONDS}s'"
     )
-    is_locked: bool = await connection.fetchval("SELECT pg_try_advisory_xact_lock($1)", key)
+    pid: int | None = await connection.fetchval(_TRY_LOCK, key)
     # The snapshot of that query would hold up VACUUM. A statement without arguments releases it.
-    await connection.execute("SELECT" if is_locked else "ROLLBACK")
-    return is_locked
+    await connection.execute("SELECT" if pid else "ROLLBACK")
+    return pid
 
 
 async def _keep(lock: ExclusiveLock) -> None:

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
 
+from tidelog_projections.postgres.silence import MARK_TRANSACTION
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -31,7 +33,7 @@ _ARRAYS: Final = "SELECT NULL::integer[], NULL::bigint[], NULL::boolean[], NULL:
 async def without_jit(connection: _Base) -> AsyncIterator[None]:
     """A transaction without JIT. Unlike asyncpg's, it does not keep a cancelled caller waiting for long."""
     try:
-        await connection.execute(f"START TRANSACTION; {NO_JIT}")
+        await connection.execute(f"START TRANSACTION; {NO_JIT}; {MARK_TRANSACTION}")
         yield
         await connection.execute("COMMIT")
     except BaseException:
@@ -54,13 +56,16 @@ async def look_up_types(connection: _Base) -> None:
 
 
 class PooledConnection(_Base):
-    """With `avoids_jit`, it runs every query in a transaction that begins with `NO_JIT`."""
+    """Marks its transactions as Tidelog's. With `avoids_jit`, every query runs in one with `NO_JIT`."""
 
     avoids_jit = False
 
     async def execute(self, query: str, *args: Any, **options: Any) -> Any:
         if self.avoids_jit and query.startswith("BEGIN"):
             query = f"{query}; {NO_JIT}"
+        # The mark takes the snapshot, which a writer in "repeatable read" must take after its locks.
+        if query.startswith("BEGIN") and "REPEATABLE READ;" not in query:
+            query = f"{query}; {MARK_TRANSACTION}"
         if not args:  # a script, which may control transactions itself
             return await super().execute(query, **options)
         return await self._query(super().execute, query, *args, **options)

@@ -33,6 +33,7 @@ from tidelog_projections.postgres.attachments import keeping_attachments
 from tidelog_projections.postgres.connection import SCHEMA
 from tidelog_projections.postgres.exclusive import long_transaction
 from tidelog_projections.postgres.jit import NO_JIT
+from tidelog_projections.postgres.silence import end_silent
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -130,7 +131,9 @@ async def upgrade(run: _RunsWork, schema: Schema = PROJECTION) -> int:
     """
 
     async def find_holders(connection: Connection) -> dict[str, str]:
-        return await holders.of_schema(connection, schema.name, SWAP_LOCK if schema.name == SCHEMA else None)
+        lock = SWAP_LOCK if schema.name == SCHEMA else None
+        await end_silent(connection, lock, schema.name)
+        return await holders.of_schema(connection, schema.name, lock)
 
     async def attempt(connection: Connection) -> int | dict[str, str]:
         """The earlier version, or the transactions that have used the schema throughout a failed try."""

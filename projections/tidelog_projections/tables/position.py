@@ -55,6 +55,7 @@ class EventBatch:
         next_offset: where to continue reading.
         last: the last record. None if there is none, or if a replaced log need not be detected.
         previous: the last record of earlier batches, which Postgres must still have. None skips this check.
+        gives_way: whether to give up if another transaction holds a row for more than a moment.
     """
 
     partition: Partition
@@ -62,6 +63,7 @@ class EventBatch:
     next_offset: int
     last: Mark | None = None
     previous: Mark | None = None
+    gives_way: bool = False
 
 
 @dataclass(frozen=True, slots=True)

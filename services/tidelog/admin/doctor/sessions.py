@@ -42,7 +42,10 @@ async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Find
 
 
 def _warning(message: str, remedy: str | None) -> Finding:
-    advice = f"Let it finish. If nobody needs it, end it: `{remedy}`."
+    advice = (
+        f"End it, unless somebody still needs its work: `{remedy}`. If its process is frozen or its host is"
+        " gone, it does not finish by itself."
+    )
     if remedy is None:
         advice = "It serves a standby. Look for a long transaction there, or check whether it is behind."
     return Finding(POSTGRES, Health.WARNING, message, advice, runbook=_RUNBOOK)

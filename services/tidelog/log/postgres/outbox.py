@@ -20,12 +20,15 @@ from tidelog.log.postgres.topics import Topic
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_projections.postgres.address import shown
+from tidelog_projections.postgres.silence import OUTBOX_LOCK, end_silent
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection, Rows, Session
 
 _FORWARD_SECONDS: Final = 20.0
-"""The timeout of one batch. The server ends the transaction after 30 s without a statement."""
+"""The timeout of one batch. The server ends the transaction after 25 s without a statement."""
+_CHECK_SECONDS: Final = 4.0
+"""How often to look for a silent process that keeps the others from forwarding."""
 _BATCH_RECORDS: Final = 1_000
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 
@@ -78,7 +81,7 @@ class Outbox:
         self._session = session
         self._topic = topic
         self._signal = asyncio.Event()
-        self._looked_at = -inf
+        self._looked_at = self._checked_at = -inf
         session.subscribe(map(channel_of, topic.partition_ids), lambda _: self._signal.set())
 
     @classmethod
@@ -133,6 +136,9 @@ class Outbox:
         limit = self._session.traffic.reads
 
         async def work(connection: Connection) -> Rows:
+            if self._looked_at - self._checked_at >= _CHECK_SECONDS:
+                self._checked_at = self._looked_at
+                await end_silent(connection, OUTBOX_LOCK)
             async with connection.transaction(isolation="read_committed"):
                 rows = await connection.fetch(
                     _READ, self._topic.name, _BATCH_RECORDS, min(limit.size, _BATCH_BYTES)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.log.port import LogError
 from tidelog.log.postgres.blocks import unpack
 from tidelog.log.postgres.session import SCHEMA, Session
+from tidelog_projections.postgres.silence import VOUCHED_LOCK
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
@@ -106,6 +107,8 @@ async def import_file(
         with closing(sqlite3.connect(f"{file.as_uri()}?mode=rw", uri=True, isolation_level=None)) as source:
             source.execute("BEGIN")  # one snapshot
             async with connection.transaction():
+                # A long COPY must not count as silence.
+                await connection.execute(f"SELECT pg_advisory_xact_lock_shared({VOUCHED_LOCK}, 0)")
                 # Other processes that start now wait, and then find the import.
                 await connection.execute("LOCK TABLE tidelog_log.topics IN SHARE ROW EXCLUSIVE MODE")
                 job = _Import(source, connection, file, sorted(topics), progress)

@@ -2,6 +2,9 @@
 
 The consumer group only distributes the partitions. The offset to continue from is in Postgres, written in the
 same transaction as the rows. So a projector may be killed at any time, and two may work on one partition.
+
+A batch that meets a lock continues in the background while its partition is paused. Only the oldest such
+batch waits for its lock. The others try again and again, so that they do not occupy all connections.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -32,6 +36,7 @@ from tidelog_projections.errors import (
     BatchesLost,
     ProjectionError,
     ProjectionUnavailable,
+    RowsLocked,
     SequenceGap,
 )
 from tidelog_projections.postgres.address import PostgresAddress
@@ -62,6 +67,7 @@ _DELETE_OLD_SECONDS: Final = 3_600.0
 _RETRY_DELETING_SECONDS: Final = 60.0
 _CHECK_SECONDS: Final = 2.0
 _FINISH_SECONDS: Final = 5.0
+_RETRY_BLOCKED_SECONDS: Final = 2.0
 
 
 class PositionNotInLog(TidelogError):
@@ -134,6 +140,7 @@ class Projector:
         self._assigned: frozenset[Partition] = frozenset()
         self._member: Member | None = None
         self._positions: dict[Partition, ProjectionPosition] = {}
+        self._blocked: dict[Partition, asyncio.Task[None]] = {}
         self._watch = TopicWatch(log, {})
         self._backoff = Backoff()
         self._checked_at = -inf
@@ -223,13 +230,15 @@ class Projector:
                     await listener.release()
                     await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
                     continue
+                self._resume_unblocked(reader)
                 batcher.max_records = min(self._limit.size, self._batch_records)
                 records = await batcher.read(reader, stop)
                 now, began = self._clock(), time.monotonic()
                 if await self._limit.measure(self._write(reader, records, assigned), len(records)):
+                    await self._cancel_blocked()
                     await reader.close()
                     reader = await self._open(assigned)
-                elif self.stopped.keys().isdisjoint(assigned):
+                elif self.stopped.keys().isdisjoint(assigned) and not self._blocked:
                     if not (batcher.was_full or self._log.traffic.is_slow):
                         complete = dict.fromkeys(assigned, now)  # the other partitions had no more
                     for partition in {Partition(record.partition) for record in records}:
@@ -241,6 +250,7 @@ class Projector:
             if reader is not None and member.assignment == assigned:
                 await self._finish(reader, assigned)
         finally:
+            await self._cancel_blocked()
             await listener.close()
             if reader is not None:
                 await reader.close()
@@ -255,6 +265,7 @@ class Projector:
         sources = map(self._source, assigned - self.stopped.keys())
         ends = {source: await self._log.end_offset(source) for source in sources}
         while any(reader.position(source) < end for source, end in ends.items()):
+            self._resume_unblocked(reader)
             records = await reader.read(max_records=self._batch_records, timeout=_PAUSE_SECONDS)
             if await self._write(reader, records, assigned) or time.monotonic() > deadline:
                 return
@@ -336,7 +347,7 @@ class Projector:
         by_partition: defaultdict[Partition, list[Record]] = defaultdict(list)
         for record in records:
             by_partition[Partition(record.partition)].append(record)
-        for partition in assigned - self.stopped.keys():
+        for partition in assigned - self.stopped.keys() - self._blocked.keys():
             # Store the position after aborted transactions, too, although they have no records. Otherwise it
             # looks as if unread events were lost, once retention has deleted them.
             if reader.position(self._source(partition)) > self._positions[partition].next_offset:
@@ -344,7 +355,7 @@ class Projector:
         if not by_partition:
             return False
         results = await asyncio.gather(
-            *(self._write_partition(reader, partition, part) for partition, part in by_partition.items()),
+            *(self._write_or_pause(reader, partition, part) for partition, part in by_partition.items()),
             return_exceptions=True,
         )
         for result in results:
@@ -353,9 +364,36 @@ class Projector:
         self._backoff.reset()
         return not self.stopped.keys().isdisjoint(by_partition)
 
-    async def _write_partition(self, reader: Reader, partition: Partition, records: list[Record]) -> None:
+    async def _write_or_pause(self, reader: Reader, partition: Partition, records: list[Record]) -> None:
+        next_offset = reader.position(self._source(partition))
+
+        async def keep_trying() -> None:
+            while True:
+                with suppress(RowsLocked):
+                    return await self._write_partition(partition, records, next_offset)
+                await asyncio.sleep(_RETRY_BLOCKED_SECONDS)
+
+        try:
+            await self._write_partition(partition, records, next_offset)
+        except RowsLocked as error:
+            _logger.warning("Partition %d waits, because %s. `tidelog doctor` names it.", partition, error)
+            reader.pause(self._source(partition))
+            self._blocked[partition] = asyncio.create_task(keep_trying(), name="tidelog blocked batch")
+
+    def _resume_unblocked(self, reader: Reader) -> None:
+        for partition in [partition for partition, task in self._blocked.items() if task.done()]:
+            self._blocked.pop(partition).result()
+            if partition not in self.stopped:
+                reader.resume(self._source(partition))
+
+    async def _cancel_blocked(self) -> None:
+        tasks, self._blocked = self._blocked.values(), {}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _write_partition(self, partition: Partition, records: list[Record], next_offset: int) -> None:
         source = self._source(partition)
-        next_offset = reader.position(source)
         entries: list[LogEntry] = []
         unreadable: UnknownVersion | None = None
         for record in records:
@@ -386,7 +424,8 @@ class Projector:
             self._stop(partition, unreadable)
 
     async def _apply(self, batch: EventBatch) -> ProjectionPosition:
-        batch = replace(batch, previous=self._positions[batch.partition].last)
+        gives_way = batch.partition != next(iter(self._blocked), None)
+        batch = replace(batch, previous=self._positions[batch.partition].last, gives_way=gives_way)
         position = self._positions[batch.partition] = await self._projection.apply(batch, now=self._clock())
         return position
 
