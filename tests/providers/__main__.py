@@ -40,6 +40,7 @@ _INSTALLERS: dict[str, Callable[[], None]] = {
     "java": partial(install, "default-jre-headless"),
     "mvn": partial(install, "maven"),
     **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "postgresql")},
+    "ip": partial(install, "iproute2"),
     "chromium": partial(install, "chromium-headless-shell"),
     "promtool": _extract_promtool,
     "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),

@@ -1,5 +1,7 @@
 """Outages of three Kafka brokers and of a Postgres primary with a standby, under load and with the audit.
 
+Then the host of each role vanishes, if this user may create network namespaces.
+
     python -m tests.torture.outages --log kafka --only "silence broker"
 
 Prints the seconds without progress for each outage. Exits with 0 if jobs always continued in time and no rule
@@ -13,21 +15,27 @@ import asyncio
 import os
 import re
 import secrets
+import signal
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
+import asyncpg
 from aiokafka import AIOKafkaProducer
 from rich.console import Console
+from tests.providers.hosts import NETWORK, Host, own_network
+from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_cluster import SIZE, Cluster, running_cluster
-from tests.providers.postgres_pair import Pair, running_pair
+from tests.providers.kafka_jars import jars
+from tests.providers.postgres_pair import Pair, running_pair, running_server
+from tests.providers.programs import Missing
 from tests.torture.load import Mix
 from tests.torture.progress import Progress, measuring_progress
 from tests.torture.run import Deployment, NotSettled, Options, run_audited
@@ -40,6 +48,12 @@ _KAFKA_BOUND: Final = 30.0
 """Seconds after Kafka has elected other leaders."""
 _POSTGRES_BOUND: Final = 15.0
 """Seconds after the address points to the new primary."""
+_HOST_BOUND: Final = 30.0
+"""Seconds after a host has vanished, or a process has frozen."""
+_CATCH_SECONDS: Final = 5.0
+_ROLES: Final = ("projector", "engine", "worker", "observer")
+_SESSIONS: Final = "SELECT count(*) FROM pg_stat_activity WHERE host(client_addr) = $1"
+_WRITING: Final = f"{_SESSIONS} AND backend_xid IS NOT NULL AND wait_event_type = 'Client'"
 _STALE_NAME_SECONDS: Final = 5.0
 _OPEN_SECONDS: Final = 30.0
 """Longer than the leases, and than every timeout of Tidelog's own transactions."""
@@ -52,7 +66,7 @@ _WARNING: Final = re.compile(r"^\S+ (?:WARNING|ERROR) (?!.*torture-\d/)", re.MUL
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A failure of one server, or a neighbour that blocks the log.
+    """A failure of one server or host, or a neighbour that blocks the log.
 
     Attributes:
         bound: the most seconds without progress after the service has recovered.
@@ -61,14 +75,16 @@ class Outage:
 
     name: str
     bound: float
-    happening: Callable[[], AbstractAsyncContextManager[None]]
+    happening: Callable[[Deployment], AbstractAsyncContextManager[None]]
 
 
 def kafka_outages(cluster: Cluster) -> Iterator[Outage]:
     """Each broker goes silent in turn, since they differ in what they lead and coordinate."""
 
     @asynccontextmanager
-    async def happening(node: int, begin: Callable[[], None], end: Callable[[], None]) -> AsyncIterator[None]:
+    async def happening(
+        node: int, begin: Callable[[], None], end: Callable[[], None], _: Deployment
+    ) -> AsyncIterator[None]:
         await cluster.until_whole()
         await asyncio.gather(asyncio.to_thread(begin), cluster.until_replaced(node))
         yield
@@ -76,7 +92,7 @@ def kafka_outages(cluster: Cluster) -> Iterator[Outage]:
         await cluster.until_whole()
 
     @asynccontextmanager
-    async def failed_disk(node: int) -> AsyncIterator[None]:
+    async def failed_disk(node: int, _: Deployment) -> AsyncIterator[None]:
         await cluster.until_whole()
         await cluster.fail_disk(node)
         yield
@@ -84,7 +100,7 @@ def kafka_outages(cluster: Cluster) -> Iterator[Outage]:
         await cluster.until_whole()
 
     @asynccontextmanager
-    async def open_transaction() -> AsyncIterator[None]:
+    async def open_transaction(_: Deployment) -> AsyncIterator[None]:
         """A stream processor writes to each partition of `commands`, hangs, and finally aborts."""
         async with AIOKafkaProducer(bootstrap_servers=cluster.address, transactional_id="neighbour") as other:
             topics = (await other.client.fetch_all_metadata()).topics()
@@ -111,14 +127,14 @@ def postgres_outages(pair: Pair) -> Iterator[Outage]:
     """The standby is synchronous, because a failover to another may lose commits."""
 
     @asynccontextmanager
-    async def switch_over() -> AsyncIterator[None]:
+    async def switch_over(_: Deployment) -> AsyncIterator[None]:
         await asyncio.to_thread(pair.switch_over)
         await asyncio.sleep(_STALE_NAME_SECONDS)
         pair.point_to_primary()
         yield
 
     @asynccontextmanager
-    async def fail_over(*, is_silent: bool) -> AsyncIterator[None]:
+    async def fail_over(_: Deployment, *, is_silent: bool) -> AsyncIterator[None]:
         await asyncio.to_thread(pair.primary.pause if is_silent else pair.primary.kill)
         await asyncio.sleep(_STALE_NAME_SECONDS)
         await asyncio.to_thread(pair.fail_over)
@@ -132,6 +148,48 @@ def postgres_outages(pair: Pair) -> Iterator[Outage]:
     yield Outage("switch over postgres", _POSTGRES_BOUND, switch_over)
     yield Outage("kill postgres", _POSTGRES_BOUND, partial(fail_over, is_silent=False))
     yield Outage("silence postgres", _POSTGRES_BOUND, partial(fail_over, is_silent=True))
+
+
+def host_outages() -> Iterator[Outage]:
+    """One of the two processes of each role goes silent, if possible while it has a lock in Postgres."""
+
+    @asynccontextmanager
+    async def happening(name: str, deployment: Deployment, *, vanishes: bool) -> AsyncIterator[None]:
+        (role,) = [role for role in deployment.roles if role.name == f"{name}-0"]
+        pid, host = role.pid, role.host
+        assert pid is not None
+        assert host is not None
+        database = await asyncpg.connect(deployment.settings.postgres)
+        try:
+            # Only a projector is often between two statements of a transaction.
+            deadline = time.monotonic() + (_SETTLE_SECONDS if name == "projector" else _CATCH_SECONDS)
+            while True:
+                os.kill(pid, signal.SIGSTOP)
+                await asyncio.sleep(0.02)  # for the statement that the server is running
+                if await database.fetchval(_WRITING, host.address):
+                    break
+                if time.monotonic() > deadline:
+                    assert name != "projector", "the projector never had a lock"
+                    break
+                os.kill(pid, signal.SIGCONT)
+                await asyncio.sleep(0.01)
+            if vanishes:
+                host.disconnect()
+            yield
+            if vanishes:
+                left = await database.fetchval(_SESSIONS, host.address)
+                if left:
+                    deployment.audit.problems.append(f"Postgres still has {left} sessions of {role.name}")
+                await role.kill(0.0)
+                host.connect()
+            else:
+                os.kill(pid, signal.SIGCONT)
+        finally:
+            await database.close()
+
+    yield Outage("frozen projector", _HOST_BOUND, partial(happening, "projector", vanishes=False))
+    for name in _ROLES:
+        yield Outage(f"vanished {name}", _HOST_BOUND, partial(happening, name, vanishes=True))
 
 
 class Outages:
@@ -156,7 +214,7 @@ class Outages:
 
     async def _measure(self, outage: Outage, deployment: Deployment, progress: Progress) -> None:
         began, warnings_before = time.monotonic(), _count_warnings(deployment)
-        async with outage.happening():
+        async with outage.happening(deployment):
             recovered = time.monotonic()
             await asyncio.sleep(outage.bound + _MARGIN_SECONDS)
             await progress.until_next(_SETTLE_SECONDS)
@@ -211,26 +269,72 @@ def _count_warnings(deployment: Deployment) -> dict[str, int]:
     return {name: len(_WARNING.findall(text)) for name, text in logs.items()}
 
 
-def run_outages(log: str, only: Sequence[str], seed: int, console: Console) -> list[str]:
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """The addresses of the servers, the hosts of some processes, and what can happen to them."""
+
+    postgres: str
+    kafka: str | None
+    hosts: Mapping[str, Host]
+    outages: Sequence[Outage]
+
+
+def failing_servers(stack: ExitStack, log: str, folder: Path) -> Stage:
+    pair = stack.enter_context(running_pair())
+    pair.make_synchronous()
+    cluster = stack.enter_context(running_cluster(folder)) if log == "kafka" else None
+    outages = [*(kafka_outages(cluster) if cluster else ()), *postgres_outages(pair)]
+    return Stage(pair.dsn, cluster and cluster.address, {}, outages)
+
+
+def failing_hosts(stack: ExitStack, log: str, folder: Path) -> Stage:
+    if log == "kafka":
+        jars()  # while there is a network
+    stack.enter_context(own_network())
+    server = stack.enter_context(running_server())
+    with (server.data / "pg_hba.conf").open("a") as file:
+        file.write(f"host all all {NETWORK} trust\n")
+    server.sql("SELECT pg_reload_conf()")
+    (folder / "broker").mkdir()
+    broker = stack.enter_context(running_own_kafka(folder / "broker")) if log == "kafka" else None
+    hosts = {f"{name}-0": stack.enter_context(closing(Host(number))) for number, name in enumerate(_ROLES)}
+    return Stage(server.dsn, broker and broker.address, hosts, list(host_outages()))
+
+
+def run_outages(
+    log: str,
+    set_up: Callable[[ExitStack, str, Path], Stage],
+    only: Sequence[str],
+    seed: int,
+    console: Console,
+) -> list[str]:
     """Run the outages with the log in Kafka or Postgres, and return what went wrong."""
     folder = Path(tempfile.mkdtemp(prefix="tidelog-outages-"))
     console.print(f"Outages with the log in {log}, --seed {seed}. Logs: {folder}")
     with ExitStack() as stack:
-        pair = stack.enter_context(running_pair())
-        pair.make_synchronous()
-        cluster = stack.enter_context(running_cluster(folder)) if log == "kafka" else None
-        every = [*(kafka_outages(cluster) if cluster else ()), *postgres_outages(pair)]
-        chosen = [outage for outage in every if not only or any(words in outage.name for words in only)]
+        try:
+            stage = set_up(stack, log, folder)
+        except Missing as error:
+            if only or set_up is not failing_hosts:
+                return [str(error)]
+            console.print(f"The outages of hosts are skipped. {error}")
+            return []
+        chosen = [each for each in stage.outages if not only or any(words in each.name for words in only)]
         if not chosen:
-            return [f"--only matches none of: {', '.join(outage.name for outage in every)}"]
+            names = (outage.name for outage in (*stage.outages, *host_outages()))
+            return [f"--only matches none of: {', '.join(names)}"]
         outages = Outages(chosen, console.print)
         options = Options(
-            seed, 0.0, settle_seconds=_SETTLE_SECONDS, rate=_JOBS_PER_SECOND, mix=Mix(long=0.05), repacks=True
+            seed,
+            0.0,
+            settle_seconds=_SETTLE_SECONDS,
+            rate=_JOBS_PER_SECOND,
+            mix=Mix(long=0.05),
+            repacks=True,
+            hosts=stage.hosts,
         )
         try:
-            running = run_audited(
-                options, folder, pair.dsn, cluster and cluster.address, outages, say=console.print
-            )
+            running = run_audited(options, folder, stage.postgres, stage.kafka, outages, say=console.print)
             outcome = asyncio.run(running)
             console.print(outcome.to_table(f"Outages with the log in {log}"))
             outages.problems += [
@@ -251,10 +355,14 @@ def main() -> int:
     given = parser.parse_args()
     sys.setswitchinterval(0.0005)  # threads of this process forward every request to Postgres
     console = Console(markup=False, highlight=False, soft_wrap=True)
+    of_hosts = [words for words in given.only if any(words in outage.name for outage in host_outages())]
+    of_servers = [words for words in given.only if words not in of_hosts]
     problems = [
         f"log in {log}: {problem}"
         for log in ([given.log] if given.log else ["kafka", "postgres"])
-        for problem in run_outages(log, given.only, given.seed, console)
+        for set_up, only in ((failing_servers, of_servers), (failing_hosts, of_hosts))
+        if only or not given.only
+        for problem in run_outages(log, set_up, only, given.seed, console)
     ]
     console.print(*problems or ["Jobs always continued in time, and no rule was broken."], sep="\n")
     return 1 if problems else 0

@@ -18,6 +18,7 @@ from uuid import uuid4
 
 from rich.console import Console
 from rich.table import Table
+from tests.providers.hosts import Host
 from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import create_database
@@ -87,6 +88,7 @@ class Options:
         repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
         pipes: whether, on Kafka, a source and a sink run too, with `rate` records a second.
         prefetch: that of the workers.
+        hosts: by the name of a process, such as `engine-0`, the host on which it runs.
     """
 
     seed: int
@@ -101,6 +103,7 @@ class Options:
     repacks: bool = False
     pipes: bool = False
     prefetch: int = 0
+    hosts: Mapping[str, Host] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +222,8 @@ async def run_audited(
     pipe = Pipe(bootstrap, settings.prefix) if options.pipes and bootstrap is not None else None
     roles = _make_roles(options, settings, folder, pipes=pipe is not None)
     every_role = [role for of_kind in roles.values() for role in of_kind]
+    for role in every_role:
+        role.host = options.hosts.get(role.name)
     journals = Journal(folder / "handlers.jsonl"), Journal(folder / "observers.jsonl")
     audit = Audit(_PARTITIONS, settings.retention.succeeded, *journals)
     log_ends = asyncio.Event()

@@ -6,12 +6,15 @@ import asyncio
 import os
 import select
 import signal
+import socket
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
+from tests.providers.hosts import Host
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import server_folder
 
@@ -33,6 +36,7 @@ class Role:
     Attributes:
         name: also of its log file, to which all its processes append.
         arguments: of `tidelog`.
+        host: where it runs, if not beside the servers.
         exits: the exit codes of processes that ended without being stopped or killed.
         last_exit: the exit code of the process that was stopped at the end.
     """
@@ -41,6 +45,7 @@ class Role:
     arguments: Sequence[str]
     environment: Mapping[str, str]
     folder: Path
+    host: Host | None = None
     exits: list[int] = field(default_factory=list)
     last_exit: int | None = None
     _process: RoleProcess | None = None
@@ -68,11 +73,28 @@ class Role:
             await pause(stop, max(_RESTART_SECONDS, self._away_seconds))
             self._away_seconds = 0.0
 
-    async def _run(self, stop: asyncio.Event) -> None:
-        with self.log_file.open("ab") as log:
-            process = await RoleProcess.start(
+    async def _start(self, log: IO[bytes]) -> RoleProcess:
+        if self.host is None:
+            return await RoleProcess.start(
                 self.arguments, environment=self.environment, directory=_ROOT, stderr=log
             )
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-m", "tidelog", *self.arguments, "--lifeline", str(theirs.fileno())),
+                env=self.environment,
+                cwd=_ROOT,
+                stderr=log,
+                pass_fds=[theirs.fileno()],
+                process_group=0,
+                preexec_fn=self.host.enter,
+            )
+        return RoleProcess(self.arguments[0], process, ours)
+
+    async def _run(self, stop: asyncio.Event) -> None:
+        with self.log_file.open("ab") as log:
+            process = await self._start(log)
         self._process = process
         self._is_running.set()
         exited, stopping = asyncio.ensure_future(process.wait()), asyncio.ensure_future(stop.wait())
