@@ -83,12 +83,13 @@ class Traffic:
 
     Attributes:
         progressed_at: the monotonic time at which a slow request last transferred data. Only Linux tells.
+        connected_at: the monotonic time at which a log in Postgres last connected again, as after a crash.
         reads: the limit for a read from Postgres, which occupies one of a few connections.
         transactions: the limit for an append of a `Writer`. Kafka aborts a slow one despite its progress.
     """
 
     def __init__(self) -> None:
-        self.progressed_at = -inf
+        self.progressed_at = self.connected_at = -inf
         self._pauses: list[tuple[float, float]] = []
         """The seconds of each pause that no later one exceeds, and until when it counts."""
         self.reads = BatchLimit(sys.maxsize, lambda: self.is_slow)

@@ -151,6 +151,19 @@ async def test_a_command_that_is_lost_in_a_crash_is_sent_again(killable: Postgre
                 await enqueueing
 
 
+async def test_an_idle_engine_announces_a_takeover_after_a_crash(killable: Postgres) -> None:
+    """Workers then repeat the commands that the crash has lost before the engine read them."""
+    topics = Topics("test")
+    async with await PostgresLog.open(killable.dsn) as log:
+        await log.create_topics(topics.specs(1))
+        replies = await log.reader({TopicPartition(topics.replies, 0): 0})
+        async with at_work(Engine(log, topics)):
+            await read_count(replies, 1)
+            await killable.kill(0.0)
+            (hello,) = await connected(lambda: read_count(replies, 1))
+    assert b'"hello"' in hello.value
+
+
 async def test_the_embedded_server_is_started_again_if_it_dies(own_postgres) -> None:
     with own_postgres() as folder:
         async with await PostgresLog.open(f"embedded:{folder}") as log:

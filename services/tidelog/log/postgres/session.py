@@ -492,7 +492,8 @@ class Session:
                         if unsent:
                             await connection.execute(_NOTIFY, list(unsent), timeout=STATEMENT_SECONDS)
             heard = (heard | unheard) - unwanted
-            self._listener = connection
+            if self._listener is None:
+                self._listener, self.traffic.connected_at = connection, time.monotonic()
             for channel in unheard:
                 self._call(channel)  # something may have happened before
             await self._warn_of_move(connection)

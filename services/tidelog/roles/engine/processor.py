@@ -126,6 +126,7 @@ class Processor:
         self._waits = Backoff(min(_BUSY_SECONDS, self._settings.idle_seconds), self._settings.idle_seconds)
         self._frozen_at = 0
         self._left: list[Record] = []
+        self._connected_at = log.traffic.connected_at
         self._backlog_end = 0  # the end offset of the commands that were sent before the takeover
         self._work_began = time.monotonic()
         self._pipeline: Pipeline | None = None
@@ -167,7 +168,7 @@ class Processor:
         After an error or a cancellation nothing is kept in memory. Commands whose transaction is not
         committed are decided again after the next takeover.
         """
-        began = time.monotonic()
+        began, self._connected_at = time.monotonic(), self._log.traffic.connected_at
         term = await take_over(
             self._log, self._topics, self._partition, self._partitions, self._retention, self._replica
         )
@@ -249,6 +250,9 @@ class Processor:
         await term.watch.check(is_idle=not records and (due is None or self._clock.seconds_until(due) > 0))
         if await self._checked_clock.check():
             pipeline.batch.has_changes = True  # so that the position tells `tidelog doctor`
+        if self._connected_at != self._log.traffic.connected_at:
+            # Only a write shows whether a crash has fenced this engine, and workers wait for a `hello`.
+            self._connected_at, pipeline.batch.has_changes = self._log.traffic.connected_at, True
         now = self._clock()
         self._check_clock(now)
         self._checkpoint(state, pipeline, now)
