@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.roles.worker.simulation import Simulation, granting, id_of
 
 from tidelog.roles.worker.dispatch import Strict, Weighted
-from tidelog.roles.worker.driver_port import Answered, SendFailed
+from tidelog.roles.worker.driver_port import Answered, SendFailed, Unconfirmed
 from tidelog_events.commands import Claim, Report
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import Grant
@@ -82,7 +82,20 @@ def test_a_takeover_repeats_the_claims_that_waited_at_the_old_engine() -> None:
     sim.grant(sim.claim("q"), sim.job("a"), more_due=True)
     assert slots(sim) == [("q", 2, 0.0)]
     sim.take_over("q")
-    assert not sim.claims, "a claim that does not wait had its reply, or will have it"
+    sim.advance(1.9)
+    assert not sim.claims, "the new engine replies to a claim that does not wait"
+    sim.advance(0.1)
+    assert slots(sim) == [("q", 2, 0.0)], "unless a crash of the log has lost it"
+
+
+@pytest.mark.parametrize("wait_seconds", [0, 5])
+def test_a_claim_that_the_log_has_not_confirmed_is_repeated_2_s_after_its_wait(wait_seconds) -> None:
+    sim = Simulation(wait_seconds=wait_seconds)
+    sim.step(Unconfirmed((id_of(sim.claim()),)))
+    sim.advance(wait_seconds + 1.9)
+    assert not sim.claims
+    sim.advance(0.1)
+    assert slots(sim) == [("q", 4, wait_seconds)]
 
 
 def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:
@@ -113,10 +126,10 @@ def test_with_a_high_concurrency_a_backlog_is_claimed_and_reported_in_two_halves
     assert not sim.sent
 
 
-def test_a_claim_without_a_reply_is_repeated_10_s_after_its_wait() -> None:
+def test_a_claim_without_a_reply_is_repeated_30_s_after_its_wait() -> None:
     sim = Simulation(concurrency=1)
     lost = sim.claim()
-    sim.advance(14.9)
+    sim.advance(34.9)
     assert not sim.claims
     sim.advance(0.1)
     sim.grant(sim.claim(), sim.job("a"))
@@ -128,47 +141,43 @@ def test_a_claim_without_a_reply_is_repeated_10_s_after_its_wait() -> None:
 def test_a_claim_that_was_given_up_is_remembered_between_the_parts_of_its_reply() -> None:
     sim = Simulation(concurrency=2, lease_seconds=600)
     late = sim.claim()
-    sim.advance(15)
+    sim.advance(35)
     sim.grant(late, sim.job("a"), more=True)
     sim.advance(60)
     sim.grant(late, sim.job("b"))
     assert [job.job_id for job in sim.started] == ["q/b"]
 
 
-def after_a_late_grant(payload_bytes: int) -> Simulation:
-    """A worker with one slot has claimed again, after it has waited 9 s for a job of a backlog."""
-    sim = Simulation(concurrency=1, wait_seconds=0)
-    claim, job = sim.claim(), sim.job("a", payload=b"1" * payload_bytes)
-    sim.advance(9)
-    sim.grant(claim, job, more_due=True)
-    sim.end(job)
-    return sim
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+def test_a_grant_renews_the_wait_of_later_claims_unless_they_are_in_doubt(is_in_doubt) -> None:
+    sim = Simulation(concurrency=3, lease_seconds=600)
+    jobs, claims = [sim.job(key) for key in "abc"], []
+    sim.grant(sim.claim(), *jobs, more_due=True)
+    for job in jobs:
+        sim.end(job)
+        claims.append(sim.claim())
+        sim.advance(1)
+    sim.advance(20)
+    if is_in_doubt:
+        sim.step(Unconfirmed((id_of(claims[2]),)))
+    sim.grant(claims[1], sim.job("d"), more_due=True)
+    sim.advance(29.9)
+    assert len(sim.claims) == 1 + is_in_doubt, "the first claim was not behind the grant"
 
 
-@pytest.mark.parametrize(("payload_bytes", "seconds"), [(200, 10), (200_000, 18)])
-def test_only_large_grants_that_come_late_delay_the_repeat_of_a_lost_claim(payload_bytes, seconds) -> None:
-    sim = after_a_late_grant(payload_bytes)
-    sim.advance(seconds - 0.1)
-    assert not sim.claims
-    sim.advance(0.1)
-    sim.grant(sim.claim(), job := sim.job("b", payload=b"1" * payload_bytes), more_due=True)
-    sim.end(job)
-    sim.advance(10)
-    assert sim.claims, "the last reply came at once"
-
-
-def test_after_an_outage_has_delayed_a_large_grant_a_lost_claim_is_repeated_within_20_s() -> None:
+def test_after_an_outage_has_delayed_a_large_grant_a_lost_claim_is_repeated_at_the_takeover() -> None:
     sim = Simulation(concurrency=1, wait_seconds=0, lease_seconds=600)
     delayed = sim.claim()
     sim.advance(35)
     sim.grant(delayed, sim.job("a", payload=b"1" * 200_000), more_due=True)
     sim.end(*sim.started)
     assert not sim.claims, "a lost claim has the slot"
-    sim.advance(20)
+    sim.take_over()
+    sim.advance(2)
     assert sim.claims
 
 
-@pytest.mark.parametrize("seconds", [6, 9, 14])
+@pytest.mark.parametrize("seconds", [6, 9, 14, 20])
 def test_claims_do_not_pile_up_before_an_engine_that_is_slow_with_large_jobs(seconds, monkeypatch) -> None:
     """Reports and heartbeats would wait behind them until the leases have expired."""
     sim, payload, numbers = Simulation(concurrency=200), b"1" * 50_000, itertools.count()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
 
-from tidelog.roles.worker.driver_port import Drain, Retire, SendFailed, StopUnstarted, Stored
+from tidelog.roles.worker.driver_port import Appended, Drain, Retire, SendFailed, StopUnstarted, Unconfirmed
 from tidelog.roles.worker.outcomes import returned
 from tidelog.roles.worker.settings import WorkerRetired
 
@@ -82,7 +82,7 @@ def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_report
     lost, kept = sim.run("lost", "kept")
     sim.step(Drain(60))
     sim.end(kept)
-    sim.step(Stored((id_of(sim.reports[-1]),)))
+    sim.step(Appended((id_of(sim.reports[-1]),), is_durable=True))
     sim.advance(6)
     assert not sim.driver.is_done(), "a job is running"
     sim.end(lost)
@@ -92,17 +92,41 @@ def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_report
     assert not sim.driver.is_done(), "the log does not have the report"
     sim.advance(5)
     assert not sim.driver.is_done(), "the log has not confirmed the report"
-    sim.step(Stored((report_id,)))
+    sim.step(Appended((report_id,), is_durable=True))
     assert sim.driver.is_done()
 
 
 def test_a_stopping_worker_repeats_an_overdue_report_in_time() -> None:
     sim = Simulation()
     sim.end(*sim.run("a"))
-    sim.advance(14.1)  # the next repeat is due in 10 s, after the worker has exited
+    sim.advance(14.1)  # the timeout would end after the worker has exited
     sim.step(Drain(0))
     sim.advance(2)
     assert len(sim.reports) == 1
+
+
+@pytest.mark.parametrize(("is_durable", "repeats"), [(False, 1), (True, 0)])
+def test_a_stopping_worker_repeats_a_report_until_it_is_durable(is_durable, repeats) -> None:
+    """An append that began before the stop is not durable."""
+    sim = Simulation()
+    _, job = sim.run("running", "ended")
+    sim.end(job)
+    (report,) = sim.reports
+    sim.step(Drain(30), Appended((id_of(report),), is_durable))
+    sim.advance(3.9)
+    assert sim.reports == [report] * repeats
+
+
+def test_a_stopping_worker_awaits_a_grant_although_its_claim_is_in_doubt() -> None:
+    sim = Simulation(wait_seconds=0)
+    claim = sim.claim()
+    sim.step(Drain(30))
+    sim.step(Unconfirmed((id_of(claim),)))
+    sim.take_over()
+    sim.advance(4)
+    assert not sim.driver.is_done(), "the job would wait until its lease expires"
+    sim.grant(claim, sim.job("a"))
+    assert sim.reported == [("q/a", "Returned")]
 
 
 @pytest.mark.parametrize(("has_job", "grace_seconds", "seconds"), [(False, 30, 5), (True, 2, 7.5)])

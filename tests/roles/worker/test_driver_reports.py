@@ -12,7 +12,7 @@ from tests.roles.worker.simulation import PARTITIONS, WORKER, Simulation, id_of,
 
 from tidelog.roles.worker.dispatch import Strict
 from tidelog.roles.worker.driver.reports import Reports
-from tidelog.roles.worker.driver_port import Drain, SendFailed
+from tidelog.roles.worker.driver_port import Appended, Drain, SendFailed, Unconfirmed
 from tidelog.roles.worker.outcomes import max_size, succeeded
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.commands import CancelledOutcome, Failure, Report, ReturnedOutcome, Success, Unroutable
@@ -41,7 +41,7 @@ def test_outcomes_are_reported_together_but_each_partition_has_its_own_report() 
 
 def test_partitions_take_turns() -> None:
     ids = (CommandId(f"c-{number}") for number in count())
-    reports = Reports(WORKER, PARTITIONS, lambda: next(ids))
+    reports = Reports(WORKER, PARTITIONS, lambda: next(ids), 60.0)
 
     def add(*job_ids: str) -> None:
         for job_id in job_ids:
@@ -70,11 +70,13 @@ def test_the_time_of_a_slow_append_does_not_count_as_waiting_for_the_reply(is_st
     sim = Simulation()
     jobs = sim.run("a")
     if is_stopping:
-        sim.step(Drain(25))
+        sim.step(Drain(60))
     sim.end(*jobs)
     (first,) = sim.reports
-    sim.now += 12  # the pump takes no commands while it appends
-    sim.advance(1.9)
+    sim.now += 25  # the pump takes no commands while it appends
+    sim.step(Appended((id_of(first),), is_durable=is_stopping))
+    assert not sim.reports
+    sim.advance(19.9)
     assert not sim.reports
     sim.advance(0.1)
     assert sim.reports == [first]
@@ -87,15 +89,57 @@ def test_after_its_grace_time_a_worker_repeats_a_report_right_after_a_slow_appen
     sim.end(job)
     (first,) = sim.reports
     sim.now += 5
-    sim.step()
+    sim.step(Unconfirmed((id_of(first),)))
     assert sim.reports == [first]
 
 
-def test_a_report_without_a_reply_is_repeated_unchanged() -> None:
+def test_a_takeover_repeats_the_reports_of_its_partition_that_the_new_engine_does_not_answer() -> None:
+    sim = Simulation(Strict(["q", "r"]))
+    answered, lost, elsewhere = sim.job("a"), sim.job("b"), sim.job("c", "r")
+    q, r = sim.claims
+    sim.grant(q, answered, lost)
+    sim.grant(r, elsewhere)
+    sim.end(answered)
+    (report,) = sim.reports
+    sim.end(lost, elsewhere)
+    sim.take_over("q")
+    sim.advance(1.9)
+    assert not sim.reports
+    sim.confirm(report)
+    sim.advance(17)
+    assert sim.reported == [("q/b", "Success")]
+
+
+def test_a_takeover_during_an_append_does_not_repeat_its_reports() -> None:
     sim = Simulation()
     sim.end(*sim.run("a"))
+    (report,) = sim.reports
+    sim.take_over()
+    sim.step(Appended((id_of(report),), is_durable=False))
+    sim.advance(19)
+    assert not sim.reports
+
+
+def test_a_report_is_repeated_2_s_after_an_append_that_the_log_has_not_confirmed() -> None:
+    sim = Simulation()
+    sim.end(*sim.run("a"))
+    (report,) = sim.reports
+    sim.now += 5
+    sim.step(Unconfirmed((id_of(report),)))
+    sim.advance(1.9)
+    assert not sim.reports
+    sim.advance(0.1)
+    assert sim.reports == [report]
+
+
+@pytest.mark.parametrize(("lease_seconds", "seconds"), [(3, 1), (60, 20), (600, 30)])
+def test_a_report_without_a_reply_is_repeated_unchanged_while_its_lease_holds(lease_seconds, seconds) -> None:
+    sim = Simulation(lease_seconds=lease_seconds)
+    sim.end(*sim.run("a"))
     (first,) = sim.reports
-    sim.advance(2)
+    sim.advance(seconds - 0.1)
+    assert not sim.reports
+    sim.advance(0.1)
     (second,) = sim.reports
     assert second is first
     sim.confirm(first)
@@ -118,7 +162,7 @@ def test_a_stale_lease_is_a_warning_unless_the_report_was_repeated(
     if sent != "once":
         if sent != "twice":
             sim.step(SendFailed((id_of(report),)))
-        sim.advance(2)
+        sim.advance(20)
         assert sim.reports == [report]
     with caplog.at_level(logging.INFO, "tidelog.worker"):
         sim.confirm(report, RowResult.STALE_LEASE)

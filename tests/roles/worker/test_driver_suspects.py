@@ -69,9 +69,10 @@ def test_a_suspect_that_never_ends_does_not_block_the_others_for_ever():
     sim.advance(590)
     sim.grant(sim.claims[-1], suspect(sim, "b"))
     assert sim.reported == [("q/b", "Returned")]
+    claim = sim.claim()
     sim.confirm(sim.reports[0])
     sim.advance(10)
-    sim.grant(sim.claims[-1], job := suspect(sim, "b"))
+    sim.grant(claim, job := suspect(sim, "b"))
     assert sim.started == [job]
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.roles.worker.simulation import Simulation, id_of, key_of
 
 from tidelog.roles.worker.dispatch import Strict
-from tidelog.roles.worker.driver_port import Began, Drain, SendFailed
+from tidelog.roles.worker.driver_port import Appended, Began, Drain, SendFailed, Unconfirmed
 from tidelog.roles.worker.outcomes import returned
 from tidelog_events.commands import Claim, Heartbeat, Report
 from tidelog_events.replies import Grant, RowResult
@@ -46,7 +46,10 @@ class _Chaos:
         if chance.random() < 0.1:
             return  # the reply is lost
         if chance.random() < 0.1:
-            sim.step(SendFailed((id_of(command),)))
+            ids = (id_of(command),)
+            sim.step(chance.choice([SendFailed(ids), Unconfirmed(ids), Appended(ids, is_durable=False)]))
+        elif chance.random() < 0.05:
+            sim.take_over()
         elif isinstance(command, Claim):
             self.count += command.max_jobs
             numbers = range(self.count - chance.randint(0, command.max_jobs), self.count)

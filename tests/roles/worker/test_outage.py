@@ -59,7 +59,7 @@ async def test_a_stopping_worker_repeats_a_report_that_the_log_has_not_confirmed
 ) -> None:
     monkeypatch.setattr("tidelog.roles.worker.driver.driver.CLOSE_SECONDS", 0.0)
     monkeypatch.setattr("tidelog.roles.worker.driver.driver.WITHDRAW_SECONDS", 0.0)
-    monkeypatch.setattr("tidelog.roles.worker.driver.reports._FIRST_REPEAT_SECONDS", 0.05)
+    monkeypatch.setattr("tidelog.roles.worker.driver.reports.DOUBT_SECONDS", 0.05)
     plan: list[str] = []
     has_run = asyncio.Event()
 

@@ -86,10 +86,17 @@ class SendFailed(Struct, frozen=True):
     command_ids: tuple[CommandId, ...]
 
 
-class Stored(Struct, frozen=True):
-    """The log has confirmed that these commands are stored durably."""
+class Unconfirmed(Struct, frozen=True):
+    """The log has not confirmed an append. It may have all, some or none of the commands."""
 
     command_ids: tuple[CommandId, ...]
+
+
+class Appended(Struct, frozen=True):
+    """The log has confirmed an append. Unless it `is_durable`, a crash of the log may still lose it."""
+
+    command_ids: tuple[CommandId, ...]
+    is_durable: bool
 
 
 class Drain(Struct, frozen=True):
@@ -111,7 +118,8 @@ class ThreadsHang(Struct, frozen=True):
 
 
 HandlerEvent: TypeAlias = Began | Progressed | CursorChanged | HasNotes | Ended
-Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire | ThreadsHang
+AppendEvent: TypeAlias = SendFailed | Unconfirmed | Appended
+Event: TypeAlias = Answered | HandlerEvent | AppendEvent | Drain | Retire | ThreadsHang
 
 
 class Start(Struct, frozen=True):

@@ -25,6 +25,8 @@ from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.driver_port import (
     Answered,
+    Appended,
+    AppendEvent,
     Began,
     Drain,
     Ended,
@@ -35,8 +37,8 @@ from tidelog.roles.worker.driver_port import (
     Retire,
     SendFailed,
     Start,
-    Stored,
     ThreadsHang,
+    Unconfirmed,
 )
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.runner.runner import Runner
@@ -179,15 +181,14 @@ class Pump:
     async def _drive(
         self, driver: Driver, runner: Runner, sender: _Sender, reading: asyncio.Task[None]
     ) -> None:
-        sending: asyncio.Task[SendFailed | Stored | None] | None = None
+        sending: asyncio.Task[AppendEvent] | None = None
         has_waited = False
         if (scoreboard := runner.scoreboard) is not None:
             scoreboard.tick()
         while True:
             self._wake.clear()
             if sending is not None and sending.done():
-                if (result := sending.result()) is not None:
-                    self._events.append(result)
+                self._events.append(sending.result())
                 sending = None
             self._stalls.check()  # before the driver, which may find leases expired because of a stall
             events = [self._events.popleft() for _ in range(len(self._events))]
@@ -250,10 +251,8 @@ class _Sender:
         self._stalls = stalls
         self._is_failing = False
 
-    async def send(
-        self, batch: Sequence[Outgoing], *, is_durable: bool, slots_wait: bool = False
-    ) -> SendFailed | Stored | None:
-        """Append a batch. Returns None if the outcome is unknown, or if a crash could still lose it."""
+    async def send(self, batch: Sequence[Outgoing], *, is_durable: bool, slots_wait: bool) -> AppendEvent:
+        """Append a batch, and return how that ended."""
         command_ids = tuple(outgoing.command_id for outgoing in batch)
         headers = () if self._engines is None else self._engines.headers
         records = [
@@ -273,11 +272,11 @@ class _Sender:
             return SendFailed(command_ids)
         except OutcomeUnknown as error:
             self._log_failure(error)
-            return None
+            return Unconfirmed(command_ids)
         if self._is_failing:
             self._is_failing = False
             _logger.info("The worker can send commands to the log again.")
-        return Stored(command_ids) if is_durable else None
+        return Appended(command_ids, is_durable)
 
     def _log_failure(self, error: Exception) -> None:
         if not self._is_failing and not self._stalls.has_just_ended():

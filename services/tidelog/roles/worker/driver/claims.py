@@ -21,7 +21,7 @@ the engine asks for them, or another engine takes over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 from math import inf
@@ -29,22 +29,15 @@ from math import inf
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver_port import Outgoing
 from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.util.repeats import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, CommandId, Partition, QueueName, WorkerId, partition_of
 from tidelog_events.instants import from_seconds
-from tidelog_events.replies import ClaimReply, Grant
+from tidelog_events.replies import ClaimReply
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.wire import encode
 
-_REPLY_SECONDS = 10.0
-"""How late a reply may be before the claim is abandoned. This only covers lost replies, since engines
-announce a takeover. If it were short, a slow engine would get each claim twice."""
-_LARGE_BYTES = 100_000
-"""A reply of this size may be late because of its size."""
-_SLOW_REPLY_SECONDS = 20.0
-"""The longest wait after a large reply that came late. An outage may have delayed that reply, and have lost
-the next claim, whose slots stay idle meanwhile."""
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
 _SHORT_POLL_SECONDS = 0.25
@@ -65,7 +58,6 @@ class _Queue:
     is_polled: bool = False
     claimed_at: float = -inf
     retry_at: float = -inf
-    reply_seconds: float = _REPLY_SECONDS
 
 
 @dataclass(slots=True)
@@ -78,6 +70,7 @@ class _OpenClaim:
     sent_at: float
     reply_by: float
     prefetch: int
+    is_in_doubt: bool = False
     is_abandoned: bool = False
 
 
@@ -158,7 +151,11 @@ class Claims:
         if reply.command_id is None or reply.command_id not in self._open:
             return None
         claim = self._open[reply.command_id]
-        self._adapt_patience(claim, reply, now)
+        if reply.jobs:  # the rest of this grant and later claims were behind it, so their wait begins anew
+            claim.is_in_doubt = False
+            for each in self._open.values():
+                if each.queue is claim.queue and each.sent_at >= claim.sent_at and not each.is_in_doubt:
+                    each.reply_by = max(each.reply_by, now + TIMEOUT_SECONDS)
         granted = min(claim.slots, len(reply.jobs))
         claim.slots -= granted
         if prefetched := min(claim.prefetch, len(reply.jobs) - granted):
@@ -167,7 +164,6 @@ class Claims:
         if not claim.is_abandoned:
             self._reserved -= granted
         if reply.more:
-            claim.reply_by = max(claim.reply_by, now + claim.queue.reply_seconds)
             return claim.sent_at, prefetched
         self._close(reply.command_id, claim)
         if reply.needs_policies:
@@ -196,17 +192,26 @@ class Claims:
             self._without_prefetch.add(claim.queue.partition)
 
     def taken_over(self, partition: Partition, now: float) -> None:
-        """An engine took over a partition. Abandon the claims that waited there, so that others are sent.
+        """An engine took over a partition, which puts its claims in doubt. Long polls are abandoned at once.
 
         Most of them waited in the memory of the old engine and are lost. If the new engine reads one after
         all, the next claim of this worker replaces it.
         """
         self._informed.discard(partition)
         self._without_prefetch.discard(partition)
-        for claim in self._open.values():
-            # The engine replied to the others before it stopped.
-            if claim.queue.partition == partition and claim.wait_seconds and not claim.is_abandoned:
-                self._abandon(claim, now)
+        for command_id, claim in self._open.items():
+            if claim.queue.partition == partition and not claim.is_abandoned:
+                if claim.wait_seconds:
+                    self._abandon(claim, now)
+                else:
+                    self.doubt([command_id], now)
+
+    def doubt(self, command_ids: Iterable[CommandId], now: float) -> None:
+        """These commands may be lost. A stopping worker repeats no claim, and awaits its grant as usual."""
+        for claim in map(self._open.get, command_ids):
+            if claim is not None and not self._is_closed:
+                claim.is_in_doubt = True
+                claim.reply_by = min(claim.reply_by, now + claim.wait_seconds + DOUBT_SECONDS)
 
     def expire(self, now: float) -> None:
         """Abandon claims whose reply is overdue, and forget those that were abandoned long ago."""
@@ -240,21 +245,6 @@ class Claims:
         for queue in polled:
             queue.is_polled = False
         return [self._send(queue, 1, 0.0, now) for queue in polled]
-
-    def _adapt_patience(self, claim: _OpenClaim, reply: ClaimReply, now: float) -> None:
-        """Wait longer for the replies of a queue whose large grants come slowly.
-
-        Repeated claims would be granted too. They would make the engine or the network fall further behind,
-        until reports and heartbeats wait behind them for longer than a lease.
-        """
-        queue, seconds = claim.queue, min(2 * (now - claim.sent_at - claim.wait_seconds), self._lease_seconds)
-        if seconds <= _REPLY_SECONDS:
-            queue.reply_seconds = _REPLY_SECONDS
-        elif reply.more or sum(map(_size_of, reply.jobs)) >= _LARGE_BYTES:
-            queue.reply_seconds = min(seconds, _SLOW_REPLY_SECONDS)
-            for each in self._open.values():  # later claims were behind this one, so their wait begins anew
-                if each.queue is queue and each.sent_at >= claim.sent_at:
-                    each.reply_by = max(each.reply_by, now + queue.reply_seconds)
 
     def _claim_backlog(self, free: int, now: float) -> Iterator[Outgoing]:
         # Claim from the backlog at least once between two claims from an idle queue. Otherwise idle queues
@@ -305,7 +295,7 @@ class Claims:
         self, queue: _Queue, slots: int, wait_seconds: float, now: float, prefetch: int = 0
     ) -> Outgoing:
         command_id = self._next_id()
-        reply_by = now + wait_seconds + queue.reply_seconds
+        reply_by = now + wait_seconds + TIMEOUT_SECONDS
         self._open[command_id] = _OpenClaim(queue, slots, wait_seconds, now, reply_by, prefetch)
         self._reserved += slots
         queue.open_claims += 1
@@ -343,7 +333,3 @@ class Claims:
         claim.queue.open_claims -= 1
         if claim.wait_seconds:
             claim.queue.is_polled = False
-
-
-def _size_of(job: Grant) -> int:
-    return len(job.payload) + sum(len(step.value) for step in job.steps or ())

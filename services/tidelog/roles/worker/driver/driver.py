@@ -25,6 +25,8 @@ from tidelog.roles.worker.driver.suspects import Suspects
 from tidelog.roles.worker.driver_port import (
     Action,
     Answered,
+    Appended,
+    AppendEvent,
     Began,
     CursorChanged,
     Drain,
@@ -37,8 +39,8 @@ from tidelog.roles.worker.driver_port import (
     Progressed,
     Retire,
     SendFailed,
-    Stored,
     ThreadsHang,
+    Unconfirmed,
 )
 from tidelog.roles.worker.outcomes import job_fields, logger, returned
 from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
@@ -124,7 +126,7 @@ class Driver:
         self._last_id = 0
         self._now = -inf
         self._max_batch = max(_MIN_BATCH, ceil(settings.concurrency / 2))
-        self._reports = Reports(worker_id, partitions, self._next_id)
+        self._reports = Reports(worker_id, partitions, self._next_id, settings.lease_seconds)
         self._prefetched = Prefetched(settings, self._reports)
         self._claims = Claims(
             worker_id, settings, policy, partitions, self._next_id, retries or {}, self._prefetched.wanted
@@ -206,8 +208,6 @@ class Driver:
         half, the handlers of the other one run.
         """
         now = self._now
-        if now < self._grace_ends:  # after that, a stopping worker has no time to spare
-            self._reports.end_append(now)
         if not self._takes_jobs:
             claims = self._claims.withdraw(now)
         elif self._suspects.chosen and self._suspects.stops_claims(now):
@@ -264,12 +264,8 @@ class Driver:
                 self._attempts.notes(key, read)
             case Ended(key, outcome):
                 self._end(key, outcome, now)
-            case SendFailed(command_ids):
-                for command_id in command_ids:
-                    if not self._claim_or_heartbeat_failed(command_id, now):
-                        self._reports.not_sent(command_id, now)
-            case Stored(command_ids):
-                self._reports.stored(command_ids)
+            case SendFailed() | Unconfirmed() | Appended():
+                self._end_append(event, now)
             case Drain(grace_seconds):
                 self._drain(grace_seconds, now)
             case Retire(reason):
@@ -278,6 +274,17 @@ class Driver:
                 self._count_hanging_threads(jobs, now)
             case _:
                 assert_never(event)
+
+    def _end_append(self, event: AppendEvent, now: float) -> None:
+        if isinstance(event, Appended):
+            self._reports.appended(event.command_ids, now, is_durable=event.is_durable)
+        elif isinstance(event, Unconfirmed):
+            self._claims.doubt(event.command_ids, now)
+            self._reports.doubt(event.command_ids, now)
+        else:
+            for command_id in event.command_ids:
+                if not self._claim_or_heartbeat_failed(command_id, now):
+                    self._reports.not_sent(command_id, now)
 
     def _end(self, key: LeaseKey, outcome: Outcome | None, now: float) -> None:
         self._attempts.end(key, outcome)
@@ -288,6 +295,7 @@ class Driver:
         match answer:
             case Hello():
                 self._claims.taken_over(answer.partition, now)
+                self._reports.taken_over(answer.partition, now)
                 if self._engines is not None:
                     self._engines.note_takeover()
             case CancelRequestedPush():
@@ -393,7 +401,7 @@ class Driver:
     def _drain(self, grace_seconds: float, now: float) -> None:
         if not self.is_draining:
             self._drain_from = now
-            self._reports.reset_backoff(now)
+            self._reports.stop(now)
             logger.info(
                 "Stopping: claiming no more jobs, waiting up to %g s for %s to finish.",
                 grace_seconds,

@@ -9,6 +9,7 @@ from math import inf
 
 from tidelog.roles.worker.driver_port import Outgoing
 from tidelog.roles.worker.outcomes import max_size
+from tidelog.util.repeats import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog_events.commands import Outcome, Report
 from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId, partition_of, queue_of
 from tidelog_events.replies import ReportReply, RowResult
@@ -17,8 +18,6 @@ _logger = logging.getLogger("tidelog.worker")
 
 _MAX_ROWS = 500
 _MAX_BYTES = 400 * 1024
-_FIRST_REPEAT_SECONDS = 2.0
-_MAX_REPEAT_SECONDS = 10.0
 _NOT_SENT_SECONDS = 0.5
 """How long to wait before a report that could not be sent is repeated."""
 
@@ -36,7 +35,6 @@ class _SentReport:
     sent_at: float
     outgoing: Outgoing
     repeat_at: float
-    repeat_seconds: float
     sent_count: int = 1
     is_stored: bool = False
 
@@ -57,14 +55,17 @@ class ReportedRow:
 class Reports:
     """The outcomes of one worker that no engine has confirmed yet."""
 
-    def __init__(self, worker_id: WorkerId, partitions: int, next_id: Callable[[], CommandId]) -> None:
+    def __init__(
+        self, worker_id: WorkerId, partitions: int, next_id: Callable[[], CommandId], lease_seconds: float
+    ) -> None:
         self._worker_id = worker_id
         self._partitions = partitions
         self._next_id = next_id
         self._waiting: dict[Partition, list[_Row]] = {}
         self._alone: list[_Row] = []
         self._sent: dict[CommandId, _SentReport] = {}
-        self._in_append: list[Outgoing] = []
+        # A repeat must arrive while the lease holds, and a heartbeat leaves two thirds of it.
+        self._timeout = self._timeout_if_stored = min(TIMEOUT_SECONDS, lease_seconds / 3)
 
     @property
     def is_empty(self) -> bool:
@@ -111,18 +112,9 @@ class Reports:
         for sent in self._sent.values():
             if sent.repeat_at <= now:
                 sent.sent_count += 1
-                sent.repeat_seconds = min(2 * sent.repeat_seconds, _MAX_REPEAT_SECONDS)
-                sent.repeat_at = now + sent.repeat_seconds
+                sent.repeat_at = now + self._timeout
                 outgoing.append(sent.outgoing)
-        self._in_append = outgoing
         return outgoing
-
-    def end_append(self, now: float) -> None:
-        """The append of the last batch has ended. With large outputs, it may have taken many seconds."""
-        for each in self._in_append:
-            if (sent := self._sent.get(each.command_id)) is not None:
-                sent.repeat_at = max(sent.repeat_at, now + _FIRST_REPEAT_SECONDS)
-        self._in_append = []
 
     def complete(self, reply: ReportReply) -> list[ReportedRow]:
         """Take a reply. Returns nothing for a repeated reply."""
@@ -149,22 +141,34 @@ class Reports:
         sent = self._sent.pop(command_id, None)
         return [] if sent is None else [row.outcome for row in sent.rows]
 
-    def stored(self, command_ids: Iterable[CommandId]) -> None:
-        """The log has stored these commands durably. An engine will read them even if this worker stops."""
+    def appended(self, command_ids: Iterable[CommandId], now: float, *, is_durable: bool) -> None:
+        """The log has these commands. The wait for a reply begins now, since an append may be slow."""
         for command_id in self._sent.keys() & command_ids:
-            self._sent[command_id].is_stored = True
+            sent = self._sent[command_id]
+            sent.is_stored = is_durable
+            sent.repeat_at = now + (self._timeout_if_stored if is_durable else self._timeout)
 
-    def reset_backoff(self, now: float) -> None:
-        """Repeat all unconfirmed reports soon, since a stopping worker has only a few seconds left."""
-        for sent in self._sent.values():
-            sent.repeat_seconds = _FIRST_REPEAT_SECONDS
-            sent.repeat_at = min(sent.repeat_at, now + _FIRST_REPEAT_SECONDS)
+    def doubt(self, command_ids: Iterable[CommandId], now: float) -> None:
+        """These commands may be lost."""
+        for sent in map(self._sent.get, command_ids):
+            if sent is not None:
+                sent.repeat_at = min(sent.repeat_at, now + DOUBT_SECONDS)
+
+    def taken_over(self, partition: Partition, now: float) -> None:
+        """An engine took over a partition, which puts its reports in doubt."""
+        for command_id, sent in self._sent.items():
+            if self._partition(sent.rows[0].outcome) == partition:
+                self.doubt([command_id], now)
+
+    def stop(self, now: float) -> None:
+        """The worker will miss a later `hello`, so each report is in doubt until it is stored durably."""
+        self._timeout = min(self._timeout, DOUBT_SECONDS)
+        self.doubt(self._sent, now)
 
     def not_sent(self, command_id: CommandId, now: float) -> None:
         """A report could not be sent. It is repeated soon."""
         sent = self._sent.get(command_id)
         if sent is not None:
-            self._in_append = []
             sent.sent_count -= 1
             sent.repeat_at = now + _NOT_SENT_SECONDS
 
@@ -202,8 +206,7 @@ class Reports:
             give_up_at=max(row.give_up_at for row in rows),
             sent_at=now,
             outgoing=outgoing,
-            repeat_at=now + _FIRST_REPEAT_SECONDS,
-            repeat_seconds=_FIRST_REPEAT_SECONDS,
+            repeat_at=now + self._timeout,
         )
         return outgoing
 
