@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import fields, replace
+
 import pytest
 from tests.projections.log import TOPICS, log_of
 from tests.projections.story import DAY, JOB, START, Story, batch_of
@@ -12,6 +14,7 @@ from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND
 from tidelog_events.states import JobState
 from tidelog_projections.errors import InvalidQuery
+from tidelog_projections.postgres.paging import write_cursor
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
 from tidelog_projections.read.archive import page
@@ -58,6 +61,26 @@ async def test_every_job_with_a_reused_id_is_archived(
     # The log and the state no longer have these jobs, and the setting is off.
     await rebuild(await log_of(Story()), TOPICS, Projection(archiving.postgres))
     assert (await tables.everything())["jobs_archive"] == before["jobs_archive"]
+
+
+async def test_the_archive_applies_every_filter(archiving: Projection) -> None:
+    story = Story()
+    for job_id in ("default/a", "default/b"):
+        story.enqueue(job_id)
+        story.do("cancel", job_id=job_id)
+    story.pass_time(DAY)
+    await archiving.apply(batch_of(story.events))
+    others = {"states": (JobState.SUCCEEDED,), "any_tag": ("other",), "since": START + 1, "until": START}
+    for name in {field.name for field in fields(JobFilter)} - {"order"}:
+        assert (await archiving.read(page, JobFilter(**{name: others.get(name, "other")}))).jobs == [], name
+
+    period = JobFilter(since=START - 1, until=START + 1)
+    first = await archiving.read(page, period, limit=1)
+    key = (first.jobs[0].purged_at, "default/b", first.jobs[0].record.enqueue_sequence)
+    # A relative time is later on the next page. The cursors of 0.8.0 belong to the exact times.
+    for filters, after in ((replace(period, since=START), first.after), (period, write_cursor(key, period))):
+        [last] = (await archiving.read(page, filters, after=after)).jobs
+        assert last.record.job_id == "default/a"
 
 
 async def test_the_archive_is_read_in_pages_by_filter_and_tag(archiving: Projection) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 import orjson
@@ -13,6 +13,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
 from tidelog_events.wire import Tags, read_tag, write_tag
+from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.lookups import select
 from tidelog_projections.postgres.paging import (
     DEFAULT_PAGE,
@@ -22,7 +23,7 @@ from tidelog_projections.postgres.paging import (
     write_cursor,
 )
 from tidelog_projections.postgres.statements import storable, storable_tags, unnest
-from tidelog_projections.read.jobs import JobFilter, equalities
+from tidelog_projections.read.jobs import JobFilter, equalities, period, possible_states
 from tidelog_projections.tables.job_rows import DELETIONS
 from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
 
@@ -119,22 +120,29 @@ async def newest_archived(connection: Connection, job_id: JobId) -> ArchivedJob 
 async def page(
     connection: Connection, filters: JobFilter, *, limit: int = DEFAULT_PAGE, after: str | None = None
 ) -> ArchivePage:
-    """A page of archived jobs, the last purged first. Times, worker and order of the filter are ignored.
+    """A page of archived jobs, the last purged first, whatever the `order` of the filter.
 
     Raises:
         InvalidQuery: the limit is out of bounds, or the cursor is invalid or of another filter.
     """
     check_limit(limit)
     arguments = Arguments()
-    conditions = ["true", *equalities(filters, arguments).values()]
-    if filters.states:
-        conditions.append(f"state = ANY({arguments.add(list(filters.states))}::text[])")
+    conditions = [
+        f"state = ANY({arguments.add(sorted(possible_states(filters)))}::text[])",
+        *equalities(filters, arguments).values(),
+        *period(filters, arguments),
+    ]
     if filters.any_tag:
         wanted = [orjson.dumps([write_tag(tag)]).decode() for tag in storable_tags(filters.any_tag)]
         has_tag = [f"tags @> {arguments.add(tag)}::jsonb" for tag in wanted]
         conditions.append(f"({' OR '.join(has_tag)})")
+    timeless = replace(filters, since=None, until=None)  # "an hour ago" is another time on each page
     if after is not None:
-        last = map(arguments.add, read_cursor(after, filters, (int, str, int)))
+        try:
+            start = read_cursor(after, timeless, (int, str, int))
+        except InvalidQuery:  # the cursors of 0.8.0 depend on the times
+            start = read_cursor(after, filters, (int, str, int))
+        last = map(arguments.add, start)
         conditions.append(f"(purged_at, job_id, enqueue_sequence) < ({', '.join(last)})")
     # One row more than `limit` shows whether there is another page.
     statement = f"{_READ} WHERE {' AND '.join(conditions)} {_NEWEST_FIRST} LIMIT {limit + 1}"
@@ -144,7 +152,7 @@ async def page(
         return ArchivePage(jobs, None)
     record = jobs[-1].record
     key = (jobs[-1].purged_at, record.job_id, record.enqueue_sequence)
-    return ArchivePage(jobs, write_cursor(key, filters))
+    return ArchivePage(jobs, write_cursor(key, timeless))
 
 
 def _read(row: asyncpg.Record) -> ArchivedJob:

@@ -261,6 +261,12 @@ def equalities(filters: JobFilter, arguments: Arguments) -> dict[str, str]:
     }
 
 
+def period(filters: JobFilter, arguments: Arguments) -> list[str]:
+    """The conditions for `since` and `until`."""
+    bounds = {">=": filters.since, "<": filters.until}
+    return [f"at {sign} {arguments.add(time)}" for sign, time in bounds.items() if time is not None]
+
+
 def has_tag(tags: tuple[Tag, ...], arguments: Arguments) -> str:
     """The condition that `job_tags t` is one of the tags."""
     wanted = []
@@ -308,10 +314,7 @@ async def plan_scan(connection: Connection, filters: JobFilter) -> Scan:
     elif index is None:
         index = next((name for name in ("queue", "wire_name") if name in conditions), None)
     indexed = [] if index is None else [conditions.pop(index)]
-    if filters.since is not None:
-        indexed.append(f"at >= {arguments.add(filters.since)}")
-    if filters.until is not None:
-        indexed.append(f"at < {arguments.add(filters.until)}")
+    indexed += period(filters, arguments)
     ordinals = sorted(STATE_ORDINALS[state] for state in possible_states(filters))
     if not ordinals:
         indexed.append("false")

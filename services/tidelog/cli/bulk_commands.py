@@ -15,23 +15,8 @@ from tidelog.cli.common import catch_up
 from tidelog.cli.console import print_json, print_line, print_message, print_result
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
-from tidelog.cli.options import (
-    ActorOption,
-    BatchOption,
-    FailureOption,
-    JsonOption,
-    QueueFilter,
-    ScheduleOption,
-    SinceOption,
-    StatesOption,
-    TagFilter,
-    TimeoutOption,
-    UntilOption,
-    WireNameOption,
-    WorkerOption,
-    WorkflowOption,
-    given_filters,
-)
+from tidelog.cli.filters import given_filters, with_filters
+from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
 from tidelog.cli.progress import ProgressBar
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.util.shell import suggest
@@ -59,20 +44,11 @@ _ONLY_FOR: Final = {
 def _for_many(name: _Action, done: str, description: str) -> Callable[..., Coroutine[None, None, None]]:
     """A command that applies to one job, or to all jobs that match some filters."""
 
+    @with_filters
     async def command(
         actor: ActorOption,
         job_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.")] = None,
-        state: StatesOption = None,
-        queue: QueueFilter = None,
-        wire_name: WireNameOption = None,
-        tag: TagFilter = None,
-        workflow: WorkflowOption = None,
-        batch: BatchOption = None,
-        schedule: ScheduleOption = None,
-        worker: WorkerOption = None,
-        failure: FailureOption = None,
-        since: SinceOption = None,
-        until: UntilOption = None,
+        *,
         limit: Annotated[
             int | None, typer.Option(min=1, help="Maximum number of jobs. The latest come first.")
         ] = None,
@@ -106,11 +82,9 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         app: AppOption = None,
         timeout: TimeoutOption = 10.0,
         as_json: JsonOption = False,
+        **selection: object,
     ) -> None:
-        filters = given_filters(
-            *(state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until),
-            changes_jobs=job_id is None,
-        )
+        filters = given_filters(selection, changes_jobs=job_id is None)
         if (job_id is None) is not bool(filters) or (
             job_id is not None and ((dry_run and name != "rerun") or limit or snapshot is not None)
         ):
@@ -155,7 +129,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             print_message(f"tidelog: {said}")
 
     command.__doc__ = description
-    signature = inspect.signature(command, eval_str=True)  # Typer reads the options from it
+    signature = inspect.signature(command)  # Typer reads the options from it
     own = [each for each in signature.parameters.values() if _ONLY_FOR.get(each.name, name) == name]
     command.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
     return command

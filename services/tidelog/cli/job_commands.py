@@ -18,25 +18,14 @@ from tidelog.cli.console import (
     truncate,
 )
 from tidelog.cli.exits import UsageError
+from tidelog.cli.filters import given_filters, with_filters
 from tidelog.cli.options import (
     ActorOption,
-    BatchOption,
-    FailureOption,
     JobIdArgument,
     JsonOption,
     PayloadOption,
-    QueueFilter,
-    ScheduleOption,
-    SinceOption,
-    StatesOption,
-    TagFilter,
     TimeoutOption,
-    UntilOption,
-    WireNameOption,
-    WorkerOption,
-    WorkflowOption,
     duration_option,
-    given_filters,
     parse_json,
     parse_priority,
     parse_queue,
@@ -191,18 +180,9 @@ async def enqueue(
     await check_queue(settings, queue_name)
 
 
+@with_filters
 async def jobs(
-    state: StatesOption = None,
-    queue: QueueFilter = None,
-    wire_name: WireNameOption = None,
-    tag: TagFilter = None,
-    workflow: WorkflowOption = None,
-    batch: BatchOption = None,
-    schedule: ScheduleOption = None,
-    worker: WorkerOption = None,
-    failure: FailureOption = None,
-    since: SinceOption = None,
-    until: UntilOption = None,
+    *,
     arguments: Annotated[
         str | None,
         typer.Option(metavar="TEXT", help="Search the arguments for words or NAME=VALUE, unless encrypted."),
@@ -218,6 +198,7 @@ async def jobs(
         str | None, typer.Option(metavar="CURSOR", help="Show the next page. Use the same filters.")
     ] = None,
     as_json: JsonOption = False,
+    **selection: object,
 ) -> None:
     """List jobs, latest first: by the time when they are due, were started or ended.
 
@@ -233,9 +214,7 @@ async def jobs(
     from tidelog_projections.read.queries import page_with_records
 
     settings = read_settings()
-    given = given_filters(
-        state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
-    )
+    given = given_filters(selection)
     if arguments and archived:
         raise UsageError("--arguments cannot search archived jobs.")
     filters = read_filters(**given)

@@ -12,17 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, cast
 
 import typer
 
-from tidelog.cli.console import print_message
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
-from tidelog_events.spellings import decode_text, parse_duration, parse_state
-from tidelog_events.states import JobState
+from tidelog_events.spellings import decode_text, parse_duration
 
 if TYPE_CHECKING:
     from datetime import datetime
 
     from tidelog.client.building.newjob import PriorityName
-    from tidelog.client.lists.job_query import JobFilters
     from tidelog.retry import Retry
     from tidelog_events.identity import QueueName
     from tidelog_events.jsontext import Json
@@ -87,70 +84,6 @@ PayloadOption: TypeAlias = Annotated[
     str,
     typer.Option(metavar="JSON|@FILE|-", help="The payload: JSON, a file with it, or - for standard input."),
 ]
-StatesOption: TypeAlias = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--state",
-        metavar="STATE",
-        help=f"Only jobs in this state: {', '.join(JobState)}. Can be repeated.",
-        rich_help_panel="Filters",
-    ),
-]
-QueueFilter: TypeAlias = Annotated[
-    str | None, typer.Option("--queue", help="Only jobs in this queue.", rich_help_panel="Filters")
-]
-WireNameOption: TypeAlias = Annotated[
-    str | None, typer.Option("--wire-name", help="Only jobs of this type.", rich_help_panel="Filters")
-]
-TagFilter: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--tag", metavar="LABEL|KEY=VALUE", help="Only jobs with this tag.", rich_help_panel="Filters"
-    ),
-]
-WorkflowOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option("--workflow", metavar="ID", help="Only jobs of this workflow.", rich_help_panel="Filters"),
-]
-BatchOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option("--batch", metavar="ID", help="Only members of this batch.", rich_help_panel="Filters"),
-]
-ScheduleOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option("--schedule", metavar="ID", help="Only jobs of this schedule.", rich_help_panel="Filters"),
-]
-WorkerOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--worker", metavar="ID", help="Only jobs that this worker runs.", rich_help_panel="Filters"
-    ),
-]
-FailureOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--failure",
-        metavar="GROUP",
-        help="Only jobs that failed for the same reason: the `failure_group` in `tidelog jobs --json`.",
-        rich_help_panel="Filters",
-    ),
-]
-SinceOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--since",
-        metavar="TIME",
-        help="Only jobs that are due, were started or ended at this time or later: "
-        "2026-01-31T09:00:00Z, 2026-01-31 (in UTC), or 1h for an hour ago.",
-        rich_help_panel="Filters",
-    ),
-]
-UntilOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--until", metavar="TIME", help="Like --since, but before this time.", rich_help_panel="Filters"
-    ),
-]
 LogLevelOption: TypeAlias = Annotated[
     LogLevel | None, typer.Option("--log-level", help="Lowest level to log to standard error.")
 ]
@@ -195,13 +128,6 @@ def parse_time(option: str, text: str, *, ago: bool = False) -> datetime:
         raise UsageError(f"{option} is {error}. A duration such as 1h is possible too.") from None
 
 
-def _parse_state(text: str) -> JobState:
-    try:
-        return parse_state(text)
-    except ValueError as error:
-        raise UsageError(f"--state {error}.") from None
-
-
 def parse_queue(text: str) -> QueueName:
     """A queue name."""
     from tidelog_events.identity import InvalidName, queue_name
@@ -216,48 +142,6 @@ def parse_tag(text: str) -> Tag:
     """`KEY=VALUE`, or a label without an equals sign."""
     key, equals, value = text.partition("=")
     return (key, value) if equals else key
-
-
-def given_filters(
-    states: list[str] | None,
-    queue: str | None,
-    wire_name: str | None,
-    tag: str | None,
-    workflow: str | None,
-    batch: str | None,
-    schedule: str | None,
-    worker: str | None,
-    failure: str | None,
-    since: str | None,
-    until: str | None,
-    *,
-    changes_jobs: bool = False,
-) -> JobFilters:
-    """The filters that were given, as arguments of `Client.jobs`. With `changes_jobs`, none may be empty."""
-    from tidelog.client.lists.job_query import matching_tags
-
-    # The parsers of the other filters refuse an empty value.
-    texts = {"wire-name": wire_name, "tag": tag, "workflow": workflow, "batch": batch}
-    texts |= {"schedule": schedule, "worker": worker, "failure": failure}
-    for name in (name for name, text in texts.items() if text == ""):
-        problem = f"--{name} is empty, perhaps because a shell variable is not set."
-        if changes_jobs:
-            raise UsageError(f"{problem} Nothing was done. Give the filter a value, or leave it out.")
-        print_message(f"tidelog: {problem} It {'matches no job' if name == 'tag' else 'is ignored'}.")
-    given: JobFilters = {
-        "states": [_parse_state(state) for state in states or ()],
-        "queue": None if queue is None else parse_queue(queue),
-        "wire_name": wire_name,
-        "tags": () if tag is None else matching_tags(tag),
-        "workflow_id": workflow,
-        "member_of": batch,
-        "schedule_id": schedule,
-        "worker_id": worker,
-        "failure_group": failure,
-        "since": None if since is None else parse_time("--since", since, ago=True),
-        "until": None if until is None else parse_time("--until", until, ago=True),
-    }
-    return cast("JobFilters", {name: value for name, value in given.items() if value})
 
 
 def parse_retry(max_attempts: int | None, delays: str | None) -> Retry | None:

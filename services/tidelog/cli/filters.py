@@ -1,0 +1,106 @@
+"""The options that select jobs. Each is one row of `_FILTERS`, from which all commands get it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeVar, cast
+
+import typer
+
+from tidelog.cli.console import print_message
+from tidelog.cli.exits import UsageError
+from tidelog.cli.options import parse_queue, parse_time
+from tidelog_events.spellings import parse_state
+from tidelog_events.states import JobState
+
+if TYPE_CHECKING:
+    from tidelog.client.lists.job_query import JobFilters
+
+CommandT = TypeVar("CommandT", bound=Callable[..., object])
+
+
+class _Filter(NamedTuple):
+    """An option. `argument` is its name in `Client.jobs`. `parse` must refuse an empty value."""
+
+    argument: str
+    help: str
+    metavar: str | None = None
+    parse: Callable[[Any], object] | None = None
+    hint: object = str | None
+
+
+def _parse_states(texts: list[str]) -> list[JobState]:
+    try:
+        return [parse_state(text) for text in texts]
+    except ValueError as error:
+        raise UsageError(f"--state {error}.") from None
+
+
+_FILTERS: Final = {
+    "state": _Filter(
+        "states",
+        f"Only jobs in this state: {', '.join(JobState)}. Can be repeated.",
+        "STATE",
+        _parse_states,
+        list[str] | None,
+    ),
+    "queue": _Filter("queue", "Only jobs in this queue.", parse=parse_queue),
+    "wire_name": _Filter("wire_name", "Only jobs of this type."),
+    "tag": _Filter("tags", "Only jobs with this tag.", "LABEL|KEY=VALUE"),
+    "workflow": _Filter("workflow_id", "Only jobs of this workflow.", "ID"),
+    "batch": _Filter("member_of", "Only members of this batch.", "ID"),
+    "schedule": _Filter("schedule_id", "Only jobs of this schedule.", "ID"),
+    "worker": _Filter("worker_id", "Only jobs that this worker runs.", "ID"),
+    "failure": _Filter(
+        "failure_group",
+        "Only jobs that failed for the same reason: the `failure_group` in `tidelog jobs --json`.",
+        "GROUP",
+    ),
+    "retrying": _Filter("retrying", "Only jobs that have failed and get another attempt.", hint=bool | None),
+    "since": _Filter(
+        "since",
+        "Only jobs that are due, were started or ended at this time or later: "
+        "2026-01-31T09:00:00Z, 2026-01-31 (in UTC), or 1h for an hour ago.",
+        "TIME",
+        partial(parse_time, "--since", ago=True),
+    ),
+    "until": _Filter(
+        "until", "Like --since, but before this time.", "TIME", partial(parse_time, "--until", ago=True)
+    ),
+}
+
+
+def with_filters(command: CommandT) -> CommandT:
+    """Give a command the filters, before its keyword-only options. It receives them in its `**` parameter."""
+    *own, _ = inspect.signature(command, eval_str=True).parameters.values()
+    for name, row in _FILTERS.items():
+        option = typer.Option(_flag(name), metavar=row.metavar, help=row.help, rich_help_panel="Filters")
+        hint = Annotated[row.hint, option]  # type: ignore[name-defined]
+        own.append(
+            inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD, default=None, annotation=hint)
+        )
+    vars(command)["__signature__"] = inspect.Signature(sorted(own, key=lambda each: each.kind))
+    return command
+
+
+def given_filters(options: Mapping[str, Any], *, changes_jobs: bool = False) -> JobFilters:
+    """The filters that were given, as arguments of `Client.jobs`. With `changes_jobs`, none may be empty."""
+    from tidelog.client.lists.job_query import matching_tags
+
+    given = {}
+    for name, row in _FILTERS.items():
+        if (text := options[name]) == "" and row.parse is None:
+            problem = f"{_flag(name)} is empty, perhaps because a shell variable is not set."
+            if changes_jobs:
+                raise UsageError(f"{problem} Nothing was done. Give the filter a value, or leave it out.")
+            print_message(f"tidelog: {problem} It {'matches no job' if name == 'tag' else 'is ignored'}.")
+        parse = matching_tags if name == "tag" else row.parse
+        if value := text if text is None or parse is None else parse(text):
+            given[row.argument] = value
+    return cast("JobFilters", given)
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
