@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
@@ -25,9 +25,9 @@ from tidelog_projections.postgres.migration import SCHEMA_VERSION, SWAP_LOCK, up
 from tidelog_projections.postgres.polling import SharedPoll
 from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.wakeups import Waker
-from tidelog_projections.read import payloads, queries, queues
+from tidelog_projections.read import cancels, payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
-from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
@@ -237,6 +237,20 @@ class Projection:
     ) -> JobPage:
         """A page of the jobs that match the filters, and whose payloads pass the test."""
         return await self.read(payloads.page, filters, test, limit=limit, after=after)
+
+    async def among(self, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
+        """Those of some jobs that match the filters."""
+        return await self.read(cancels.among, filters, job_ids)
+
+    async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> dict[JobId, list[JobId]]:
+        """The jobs that wait for each of some jobs, and those that wait for these in turn."""
+        return await self.read(cancels.waiters, job_ids, only_callers=only_callers)
+
+    async def earlier_states(
+        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+    ) -> dict[JobId, JobState]:
+        """The state of each job at a sequence, unless an operator has changed the job since."""
+        return await self.read(cancels.earlier_states, sequences, unless_failed=unless_failed)
 
     async def members(self, batch: JobRecord, *, after: Sequence = NO_SEQUENCE) -> list[JobRecord]:
         """The next members of a batch in the order of their enqueues, at most 500.

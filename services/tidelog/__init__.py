@@ -52,7 +52,8 @@ if TYPE_CHECKING:
         WaitTimeout,
         WireNameTooLong,
     )
-    from tidelog.client.lists.job_query import BulkResult, JobList
+    from tidelog.client.lists.bulk_actions import BulkResult
+    from tidelog.client.lists.job_query import JobList
     from tidelog.client.sync import SyncClient
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
@@ -196,6 +197,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.client",
     "tidelog.client.errors",
     "tidelog.client.batch",
+    "tidelog.client.lists.bulk_actions",
     "tidelog.client.lists.job_query",
     "tidelog.client.building.newjob",
     "tidelog.client.building.schedule",

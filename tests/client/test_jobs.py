@@ -11,6 +11,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.job_query import BulkResult
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
+from tidelog_projections.errors import InvalidQuery
 
 app = App()
 ONCE = Retry(max_attempts=1)
@@ -73,15 +74,14 @@ async def test_a_requeue_in_steps_finds_each_job_once() -> None:
         assert (await failed.requeue()).done == 2
 
 
-async def test_jobs_that_have_changed_are_reported_and_not_touched() -> None:
+async def test_the_result_counts_the_jobs_that_were_changed_and_refused() -> None:
     async with Harness(app) as h, app.client() as client:
         parent = await client.enqueue(sleep.job(), delay=60)
-        child = await client.enqueue(sleep.job(), parents=[parent])  # cancelled with its parent
+        child = await client.enqueue(sleep.job(), parents=[parent])
         other = await client.enqueue("elsewhere", queue="naps", delay=30)
         result = await client.jobs(queue="naps").cancel(actor="ann", limit=3)
-        assert (result.matched, result.done, result.changed, result.refused) == (3, 2, 1, 0)
-        assert result.skipped == ((child, Result.CHANGED),)
-        assert h.assert_state(other, "Cancelled").terminal_cause == "ann"
+        assert (result.matched, result.done, result.changed, result.refused) == (3, 3, 0, 0)
+        assert {h.assert_state(each, "Cancelled").terminal_cause for each in (child, other)} == {"ann"}
 
         held = await client.enqueue(fail.job(), unique_key="daily")
         await h.run_due()
@@ -98,6 +98,8 @@ async def test_an_action_that_applies_to_none_of_the_states_is_an_error() -> Non
             await client.jobs(states=["Succeeded"]).requeue()
         with pytest.raises(InvalidCommand, match="it must be a list"):
             client.jobs(states="Succeeded")
+        with pytest.raises(InvalidQuery, match="harness cannot filter"):
+            await client.jobs(failure_group="step-1").page()
         with pytest.raises(ValueError, match="Done"):
             client.jobs(states=["Done"])
 

@@ -20,6 +20,7 @@ from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.read.diagnostics import JobDiagnostics
+from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.tables.position import ProjectionPosition
 
 
@@ -97,6 +98,14 @@ class Table:
             for job in self.engine.jobs.values()
             if job.workflow_id == workflow_id and job.state in states
         ]
+
+    async def page(self, filters: JobFilter, **_: object) -> JobPage:
+        missing = {"max_attempts": 1, "leased_at": None, "last_error": None, "failure_group": None}
+        jobs = [job for job in self.engine.jobs.values() if job.state in filters.states]
+        return JobPage([derive(JobSummary, job, at=job.due_time, **missing) for job in jobs], None)
+
+    async def waiters(self, *_: object, **__: object) -> dict[JobId, list[JobId]]:
+        return {}
 
     async def close(self) -> None:
         self.closed += 1

@@ -104,7 +104,7 @@ def lines(h: Harness) -> list[list[int]]:
 @pytest.mark.parametrize("action", ["rerun", "requeue"])
 @pytest.mark.parametrize(("limit", "first"), [(None, 0), (28, 12)])
 async def test_a_list_keeps_the_order_of_each_key_across_pages(monkeypatch, action, limit, first):
-    monkeypatch.setattr("tidelog.client.lists.job_query.MAX_PAGE", 7)
+    monkeypatch.setattr("tidelog.client.lists.bulk_run.MAX_PAGE", 7)
     async with Harness(app) as h:
         await ended_in_lines(h, action, 40)
         progress = []

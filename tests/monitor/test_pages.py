@@ -182,6 +182,29 @@ def test_ticked_jobs_are_left_alone_if_they_have_changed(site: Site, browser: ht
     assert site.installation.job("ticked/a")["terminal_cause"] == "ann"
 
 
+@pytest.mark.parametrize("front", ["ticked", "page", "api"])
+def test_a_cancel_releases_none_of_its_jobs(site: Site, browser: httpx.Client, front: str) -> None:
+    queue, enqueue = f"unreleased-{front}", site.installation.enqueue
+    enqueue("later", f"{queue}/head", None, "--order-key", "k", "--delay", "3600")
+    enqueue("later", f"{queue}/next", None, "--order-key", "k", "--delay", "60")
+    enqueue("later", f"{queue}/child", None, "--parent", f"{queue}/next", "--mode", "OnAnyTerminal")
+    site.installation.job(f"{queue}/child")
+    listed = browser.get(f"/jobs?queue={queue}" if front == "ticked" else f"/bulk/cancel?queue={queue}&at=1")
+    if front == "ticked":
+        ticked = re.findall(r'name="job" form="ticked" value="([^"]+)"', listed.text)
+        browser.post("/ticked/cancel", data={"csrf": csrf_of(listed), "job": ticked})
+    elif front == "page":
+        fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', listed.text))
+        browser.post(listed.url, data=fields)
+    else:
+        with site.api(queue, "cancel") as api:
+            query = {"queue": queue, "limit": 1}
+            while after := api.post("/api/v1/bulk/cancel", params=query).json()["after"]:
+                query["after"] = after
+    for key in ("head", "next", "child"):
+        assert site.installation.events(f"{queue}/{key}") == ["enqueued", "cancelled"]
+
+
 def csrf_of(page: httpx.Response) -> str:
     found = re.search(r'name="csrf" value="([^"]+)"', page.text)
     assert found is not None

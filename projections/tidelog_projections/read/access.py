@@ -35,6 +35,7 @@ def _readable(table: str, columns: str) -> str:
 
 READABLE_STEPS: Final = _readable("tidelog.job_steps", f"job_id, position, {STEP_FIELDS}")
 READABLE_NOTES: Final = _readable("tidelog.step_notes", ", ".join(StoredNote._fields))
+READABLE_AUDIT: Final = _readable("tidelog.audit", "target, sequence")
 
 
 async def readable_notes(connection: Connection, job_id: JobId) -> list[StoredNote]:

@@ -391,6 +391,11 @@ def _detail(event: Transition, audit: AuditSpec) -> bytes | None:
     return encode(detail) if detail else None
 
 
+def is_audited(event: Transition) -> bool:
+    """Whether an event is the effect of an operator's command."""
+    return event.AUDIT is not None and not _is_automatic(event)
+
+
 def _is_automatic(event: Transition) -> bool:
     """Whether a worker, a timer or another job caused the event, not an operator's command."""
     match event:

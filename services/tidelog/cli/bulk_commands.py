@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
@@ -16,20 +16,29 @@ from tidelog.cli.console import print_json, print_line, print_message, print_res
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.filters import given_filters, with_filters
-from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
+from tidelog.cli.options import (
+    ActorOption,
+    DelayOption,
+    DueOption,
+    JsonOption,
+    TimeoutOption,
+    check_delay,
+    parse_time,
+)
 from tidelog.cli.progress import ProgressBar
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.util.shell import suggest
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
-    from tidelog.client.lists.job_query import BulkResult, JobFilters
+    from tidelog.client.lists.bulk_actions import BulkResult
+    from tidelog.client.lists.job_query import JobFilters
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
 
 _SHOWN: Final = 10
 """The output names at most this many jobs that could not be changed."""
-_Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
+_Action: TypeAlias = Literal["cancel", "requeue", "revive", "reschedule", "purge", "rerun"]
 _ONLY_FOR: Final = {
     "generation": "rerun",
     "app": "rerun",
@@ -37,6 +46,8 @@ _ONLY_FOR: Final = {
     "fresh": "requeue",
     "drop_undos": "purge",
     "retry_failed": "requeue",
+    "delay": "reschedule",
+    "due": "reschedule",
 }
 """The options that only one of the commands has."""
 
@@ -49,8 +60,11 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         actor: ActorOption,
         job_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.")] = None,
         *,
+        delay: DelayOption = None,
+        due: DueOption = None,
         limit: Annotated[
-            int | None, typer.Option(min=1, help="Maximum number of jobs. The latest come first.")
+            int | None,
+            typer.Option(min=1, help="Maximum number of jobs. Unless stated above, the latest come first."),
         ] = None,
         dry_run: Annotated[
             bool, typer.Option("--dry-run", help="Only count the jobs that match the filters.")
@@ -103,14 +117,23 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         steps = {option: value for option, value in given.items() if value not in (None, False)}
         if steps and (job_id is None or len(steps) > 1):
             raise UsageError("--from-step, --fresh and --retry-failed need a job id, and exclude each other.")
+        check_delay(delay, due)
+        when = {"delay": delay, "due": None if due is None else parse_time("--due", due)}
+        when = when if name == "reschedule" else {}
         settings, encryption = settings_and_encryption(app)
         if job_id is None:
             if snapshot is not None and limit and not dry_run:
                 raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
             options = {"actor": actor, "dry_run": dry_run, "snapshot": snapshot, "timeout": timeout}
             options |= {"generation": generation} if generation else {}
-            result = await _change_all(name, settings, encryption, filters, limit, options)
-            _print_changes(result, done, as_json=as_json, dry_run=dry_run)
+            result = await _change_all(name, done, settings, encryption, filters, limit, options | when)
+            _print_changes(
+                result,
+                done,
+                as_json=as_json,
+                dry_run=dry_run,
+                since="the dry run" if snapshot else "the start",
+            )
             return
         if name == "rerun":
             await _rerun_one(
@@ -121,7 +144,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         async with open_client(settings) as client:
             drops = from_step or drop_undos or (name == "requeue" and is_watched)
             said = await _consequence(settings, job_id, name, steps) if drops else ""
-            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
+            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps, **when)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
         if name == "cancel" and is_watched:  # it is urgent, so it has not waited for Postgres
             said = await _consequence(settings, job_id, name, {})
@@ -140,7 +163,8 @@ cancel = _for_many(
     "cancelled",
     """Cancel a job, or all jobs that match the filters.
 
-    If a job is running, its worker is asked to stop it. Jobs that change meanwhile are not touched.
+    If a job is running, its worker is asked to stop it. With filters, AwaitingParent jobs come first and
+    running jobs last, so that the cancel starts none of them.
     To run the undos of dead letters, name only their states with --state.
     """,
 )
@@ -150,6 +174,22 @@ requeue = _for_many(
     """Run a dead-lettered or quarantined job again, or all such jobs that match the filters.
 
     Jobs that change meanwhile are not touched.
+    """,
+)
+revive = _for_many(
+    "revive",
+    "revived",
+    """Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch.
+
+    With filters, all such jobs that match are revived, parents first.
+    """,
+)
+reschedule = _for_many(
+    "reschedule",
+    "rescheduled",
+    """Change when a waiting job is due, or all that match the filters. Without --delay and --due: now.
+
+    With --limit, the jobs that are due first are taken.
     """,
 )
 purge = _for_many(
@@ -241,6 +281,7 @@ async def _rerun_one(
 
 async def _change_all(
     name: _Action,
+    done: str,
     settings: Settings,
     encryption: Encryption | None,
     filters: JobFilters,
@@ -248,11 +289,12 @@ async def _change_all(
     options: Mapping[str, object],
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
-    from tidelog.client.lists.job_query import ACTIONS, narrow, read_filters
+    from tidelog.client.lists.bulk_actions import ACTIONS, RESCHEDULE, REVIVE, BulkResult, narrow
+    from tidelog.client.lists.job_query import read_filters
     from tidelog.explain.bulk_warnings import bulk_warnings
     from tidelog_projections.read.jobs import count
 
-    wanted = narrow(read_filters(**filters), ACTIONS[name])
+    wanted = narrow(read_filters(**filters), {**ACTIONS, "revive": REVIVE, "reschedule": RESCHEDULE}[name])
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, wanted.queue)
         expected = await projection.read(count, wanted)
@@ -260,16 +302,30 @@ async def _change_all(
             print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
     label = "Counting" if options["dry_run"] else name.capitalize()
-    async with open_client(settings, reads=True, encryption=encryption) as client:
-        with ProgressBar("jobs") as bar:
-            bar.show(label, 0, total)
-            result: BulkResult = await getattr(client.jobs(**filters), name)(
-                limit=limit, on_progress=lambda result: bar.show(label, result.matched, total), **options
+    result = BulkResult()
+
+    def show(so_far: BulkResult) -> None:
+        nonlocal result
+        result = so_far
+        bar.show(label, so_far.matched, total)
+
+    try:
+        async with open_client(settings, reads=True, encryption=encryption) as client:
+            with ProgressBar("jobs") as bar:
+                show(result)
+                act: Callable[..., Awaitable[BulkResult]] = getattr(client.jobs(**filters), name)
+                result = await act(limit=limit, on_progress=show, **options)
+    except asyncio.CancelledError:  # Ctrl-C or SIGTERM
+        if not options["dry_run"]:
+            print_message(
+                f"tidelog: Interrupted: {result.done:,} {done}, and perhaps some whose replies had not "
+                "arrived. For the others, repeat the command."
             )
+        raise
     return result
 
 
-def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: bool) -> None:
+def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: bool, since: str) -> None:
     if as_json:
         skipped = [{"job_id": job_id, "result": reason} for job_id, reason in result.skipped]
         print_json({**asdict(result), "skipped": skipped})
@@ -285,9 +341,7 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
         return
     print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
     if result.newer:
-        print_message(
-            f"Not touched, because they are new or have changed since the dry run: {result.newer:,}"
-        )
+        print_message(f"Not touched, because they are new or have changed since {since}: {result.newer:,}")
     _print_skipped(result)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -13,7 +13,6 @@ from tidelog.cli.console import (
     print_json,
     print_line,
     print_message,
-    print_result,
     print_table,
     truncate,
 )
@@ -21,10 +20,12 @@ from tidelog.cli.exits import UsageError
 from tidelog.cli.filters import given_filters, with_filters
 from tidelog.cli.options import (
     ActorOption,
-    JobIdArgument,
+    DelayOption,
+    DueOption,
     JsonOption,
     PayloadOption,
     TimeoutOption,
+    check_delay,
     duration_option,
     parse_json,
     parse_priority,
@@ -37,7 +38,6 @@ from tidelog.cli.queues import check_queue
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.util.formatting import due_after_call
 from tidelog_events.identity import DEFAULT_QUEUE
-from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.states import DependencyMode
 
 if TYPE_CHECKING:
@@ -45,22 +45,6 @@ if TYPE_CHECKING:
     from tidelog_projections.read.jobs import JobSummary
 
 _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags")
-
-
-DelayOption: TypeAlias = Annotated[
-    float | None, duration_option(help="Run the job after this delay: 90, 5m, 1h30m.")
-]
-DueOption: TypeAlias = Annotated[
-    str | None,
-    typer.Option(metavar="TIME", help="Run the job at this time, for example 2026-01-31T09:00:00Z."),
-]
-
-
-def _check_delay(delay: float | None, due: str | None) -> None:
-    if delay is not None and due is not None:
-        raise UsageError("Use either --delay or --due, not both.")
-    if delay is not None and not 0 <= delay <= MAX_SECONDS:
-        raise UsageError(f"--delay is {delay:g} s; it must be between 0 and {MAX_SECONDS} s.")
 
 
 async def enqueue(
@@ -140,7 +124,7 @@ async def enqueue(
     """
     from tidelog.client.errors import Duplicate
 
-    _check_delay(delay, due)
+    check_delay(delay, due)
     retry = parse_retry(max_attempts, delays)
     queue_name = DEFAULT_QUEUE if queue is None else parse_queue(queue)
     settings = read_settings()
@@ -272,34 +256,12 @@ def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:
     ]
 
 
-revive = one_call(
-    "job_id",
-    lambda client: client.revive,
-    "Revived",
-    "Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch.",
-)
 skip = one_call(
     "job_id",
     lambda client: client.skip,
     "Skipped",
     "Let the later jobs with the same order key run, although this one is dead-lettered or quarantined.",
 )
-
-
-async def reschedule(
-    job_id: JobIdArgument,
-    actor: ActorOption,
-    delay: DelayOption = None,
-    due: DueOption = None,
-    timeout: TimeoutOption = 10.0,
-    as_json: JsonOption = False,
-) -> None:
-    """Change when a job is due that has not started. Without --delay and --due: now."""
-    _check_delay(delay, due)
-    due_time = None if due is None else parse_time("--due", due)
-    async with open_client(read_settings()) as client:
-        await client.reschedule(job_id, delay=delay, due=due_time, actor=actor, timeout=timeout)
-    print_result("Rescheduled", {"job_id": job_id}, as_json=as_json)
 
 
 async def signal(

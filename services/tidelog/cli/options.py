@@ -14,6 +14,7 @@ import typer
 
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
+from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import decode_text, parse_duration
 
 if TYPE_CHECKING:
@@ -84,6 +85,13 @@ PayloadOption: TypeAlias = Annotated[
     str,
     typer.Option(metavar="JSON|@FILE|-", help="The payload: JSON, a file with it, or - for standard input."),
 ]
+DelayOption: TypeAlias = Annotated[
+    float | None, duration_option(help="Run the job after this delay: 90, 5m, 1h30m.")
+]
+DueOption: TypeAlias = Annotated[
+    str | None,
+    typer.Option(metavar="TIME", help="Run the job at this time, for example 2026-01-31T09:00:00Z."),
+]
 LogLevelOption: TypeAlias = Annotated[
     LogLevel | None, typer.Option("--log-level", help="Lowest level to log to standard error.")
 ]
@@ -91,6 +99,14 @@ LogFormatOption: TypeAlias = Annotated[LogFormat, typer.Option("--log-format", h
 LifelineOption: TypeAlias = Annotated[
     int | None, typer.Option(hidden=True, help="Socket: stop when its other end is closed.")
 ]
+
+
+def check_delay(delay: float | None, due: str | None) -> None:
+    """Raises `UsageError` unless `--delay` and `--due` are valid together."""
+    if delay is not None and due is not None:
+        raise UsageError("Use either --delay or --due, not both.")
+    if delay is not None and not 0 <= delay <= MAX_SECONDS:
+        raise UsageError(f"--delay is {delay:g} s; it must be between 0 and {MAX_SECONDS} s.")
 
 
 def parse_json(option: str, text: str) -> Json:

@@ -18,7 +18,7 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
@@ -52,6 +52,20 @@ class ReadModel(Protocol):
         self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
     ) -> JobPage:
         """A page of the jobs that match the filters, and whose payloads pass the test."""
+        ...
+
+    async def among(self, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
+        """Those of some jobs that match the filters."""
+        ...
+
+    async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> Mapping[JobId, list[JobId]]:
+        """The jobs that wait for each of some jobs, and those that wait for these in turn."""
+        ...
+
+    async def earlier_states(
+        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+    ) -> Mapping[JobId, JobState]:
+        """The state of each job at a sequence, unless an operator has changed the job since."""
         ...
 
     async def members(self, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:

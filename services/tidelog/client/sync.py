@@ -210,6 +210,8 @@ class SyncJobList:
     page = without_await(JobList.page)
     cancel = without_await(JobList.cancel)
     requeue = without_await(JobList.requeue)
+    revive = without_await(JobList.revive)
+    reschedule = without_await(JobList.reschedule)
     purge = without_await(JobList.purge)
     rerun = without_await(JobList.rerun)
 

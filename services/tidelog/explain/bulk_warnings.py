@@ -49,7 +49,7 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
     warnings = []
     if action == "cancel" and all(state.is_terminal for state in filters.states):
         warnings.append("A dead letter without undos cannot be cancelled.")
-    for trait, warning in WARNINGS[action].items():
+    for trait, warning in WARNINGS.get(action, {}).items():
         try:
             count = await projection.read(count_with, filters, trait)
         except (ProjectionRefused, QueryTimeout):  # the role may lack a right that the action does not need

@@ -32,7 +32,7 @@ from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, Si
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidelog.client.lists.job_query import BulkAction
+    from tidelog.client.lists.bulk_actions import BulkAction
     from tidelog.monitor.connections import Connections
     from tidelog_events.jsontext import Json
 

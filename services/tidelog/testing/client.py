@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import fields
+from dataclasses import fields, replace
 from hashlib import blake2b
 from operator import gt, lt
 from typing import Any
@@ -30,14 +30,16 @@ from tidelog_events.replies import AnyReply, Reply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
-from tidelog_events.transitions import JobTransition, Leased
+from tidelog_events.transitions import DeadLettered, JobEvent, JobTransition, Leased, RetryScheduled
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
+from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import TransitionRow
-from tidelog_projections.tables.failures import FailureChanges
+from tidelog_projections.tables.failures import STEP_GROUP, FailureChanges
+from tidelog_projections.tables.fold import is_audited
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 
@@ -157,6 +159,11 @@ class VirtualReadModel:
         self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
     ) -> JobPage:
         check_limit(limit)
+        if (filters.failure_group or "").startswith(STEP_GROUP):
+            raise InvalidQuery(
+                "a harness cannot filter by the failure group of a step. Use wire_name instead"
+            )
+        timeless = replace(filters, since=None, until=None)
         ledger, is_latest = self._engine.current_ledger(), filters.order is JobOrder.LATEST
         summaries = (
             _summary(record, ledger.history(record.job_id))
@@ -169,13 +176,51 @@ class VirtualReadModel:
             reverse=is_latest,
         )
         if after is not None:
-            last = tuple(read_cursor(after, filters, (int, str)))
+            last = tuple(read_cursor(after, timeless, (int, str)))
             comes_after = lt if is_latest else gt
             found = [job for job in found if comes_after((job.at, job.job_id), last)]
         cursor = None
         if len(found) > limit:
-            cursor = write_cursor((found[limit - 1].at, found[limit - 1].job_id), filters)
+            cursor = write_cursor((found[limit - 1].at, found[limit - 1].job_id), timeless)
         return JobPage(found[:limit], cursor)
+
+    async def among(self, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
+        ledger = self._engine.current_ledger()
+        found = (_summary(job, ledger.history(job.job_id)) for job in map(ledger.job, job_ids) if job)
+        return [job for job in found if _matches(job, filters)]
+
+    async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> dict[JobId, list[JobId]]:
+        del job_ids  # the waiters of all jobs include theirs
+        ledger = self._engine.current_ledger()
+        live = {job.job_id: job for job in ledger.jobs() if not job.state.is_terminal}
+        found = {job_id: [job.caller.job_id] if job.caller else [] for job_id, job in live.items()}
+        if only_callers:
+            return found
+        waiting = {job_id for job_id, job in live.items() if job.state is JobState.AWAITING_PARENT}
+        parents = {event.job_id: event.parents for event in ledger.enqueued()}
+        heads = {(job.queue, job.order_key): job.job_id for job in live.values() if job.job_id not in waiting}
+        for job_id, job in live.items():
+            if job.member_of in waiting:
+                found[job_id].append(job.member_of)
+            if job_id in waiting:
+                head = None if job.order_key is None else heads.get((job.queue, job.order_key))
+                for awaited in (*parents[job_id], head):
+                    if awaited in found:
+                        found[awaited].append(job_id)
+        return found
+
+    async def earlier_states(
+        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+    ) -> dict[JobId, JobState]:
+        states: dict[JobId, JobState] = {}
+        failures = (RetryScheduled, DeadLettered) if unless_failed else ()
+        for event in self._engine.current_ledger().events:
+            if isinstance(event, JobEvent) and event.job_id in sequences:
+                if event.sequence <= sequences[event.job_id]:
+                    states[event.job_id] = event.state
+                elif is_audited(event) or isinstance(event, failures):
+                    states.pop(event.job_id, None)
+        return states
 
     async def positions(self) -> dict[Partition, ProjectionPosition]:
         last = {event.partition: event.sequence for event in self._engine.ledger.events}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Self, TypeAlias
 import msgspec
 
 from tidelog.client.errors import InvalidCommand
-from tidelog_events.identity import NO_SEQUENCE
+from tidelog_events.identity import NO_SEQUENCE, Sequence
 from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.postgres.paging import digest_of
@@ -22,7 +22,7 @@ from tidelog_projections.read.jobs import JobOrder
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidelog_events.identity import Partition, Sequence
+    from tidelog_events.identity import Partition
     from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=int(FIRST_INSTANT), le=int(LAST_INSTANT))]
@@ -83,11 +83,15 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
         until = min((Instant(time) for time in (filters.until, self.until) if time is not None), default=None)
         return replace(filters, since=since, until=until)
 
+    def position(self, job: JobSummary) -> Sequence:
+        """The last event that the snapshot includes in the partition of a job."""
+        return Sequence(self.positions.get(job.partition, NO_SEQUENCE))
+
     def is_unchanged(self, job: JobSummary) -> bool:
         """Whether a job that matches now has been the same since the snapshot."""
         # A pause or a new due time leaves the version as it is. Heartbeats do not count as changes.
         last_change = job.version if job.state is JobState.LEASED else job.sequence
-        return last_change <= self.positions.get(job.partition, NO_SEQUENCE)
+        return last_change <= self.position(job)
 
     def reaches(self, job: JobSummary, order: JobOrder) -> bool:
         """Whether the count went as far as this job."""

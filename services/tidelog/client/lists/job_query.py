@@ -4,44 +4,42 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Final, Literal, TypedDict, Unpack
-
-import msgspec
+from typing import Any, Final, Literal, TypedDict, Unpack
 
 from tidelog.client.building.checking import check_queue, check_time
-from tidelog.client.building.ids import new_id
-from tidelog.client.building.newjob import TagLike, encoded_tags
-from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
-from tidelog.client.lists.bulk_snapshot import BulkSnapshot
+from tidelog.client.building.newjob import TagLike, due_instant, encoded_tags
+from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand
+from tidelog.client.lists.bulk_actions import (
+    CANCEL,
+    PURGE,
+    REQUEUE,
+    RERUN,
+    RESCHEDULE,
+    REVIVE,
+    BulkAction,
+    BulkOptions,
+    BulkResult,
+)
+from tidelog.client.lists.bulk_run import BulkRun
+from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.reading import Reads
-from tidelog.client.rerun import check_generation, rerun_all
+from tidelog.client.rerun import check_generation
 from tidelog.client.sending.dispatcher import Dispatcher
-from tidelog.util.formatting import plural
-from tidelog_events import identity
 from tidelog_events.bounds import MAX_TAG_CHARS
-from tidelog_events.commands import Cancel, Purge, Requeue
-from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
-from tidelog_events.instants import Instant
-from tidelog_events.replies import Reply, Result
+from tidelog_events.instants import format_instant
 from tidelog_events.spellings import in_seconds, parse_state
-from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
-from tidelog_events.wire import Tag, plain, read_tag
+from tidelog_events.states import JobState
+from tidelog_events.wire import Tag, read_tag
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
-from tidelog_projections.read.payloads import PayloadTest
 
 _logger = logging.getLogger("tidelog.client.client")
 
 _MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
-_CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
-_BOUNDED: Final = re.compile(r"([0-9]{1,17})~(.+)")
-MAX_SKIPPED: Final = 100
-"""How many jobs a `BulkResult` names."""
 
 
 class JobFilters(TypedDict, total=False):
@@ -60,95 +58,6 @@ class JobFilters(TypedDict, total=False):
     since: datetime | None
     until: datetime | None
     order: Literal["latest", "earliest"]
-
-
-class BulkOptions(TypedDict, total=False):
-    """The keyword arguments of `JobList.cancel`, `requeue`, `purge` and `rerun`."""
-
-    actor: str | None
-    limit: int | None
-    after: str | None
-    dry_run: bool
-    snapshot: str | None
-    bulk_id: str | None
-    on_progress: Callable[[BulkResult], object] | None
-    timeout: float | timedelta
-
-
-@dataclass(frozen=True, slots=True)
-class BulkResult:
-    """What an action did to the jobs of a list.
-
-    Attributes:
-        matched: how many jobs were found, without the `newer` ones.
-        done: how many of them were cancelled (or asked to stop), requeued, purged or copied.
-        changed: how many had changed since they were read, or since the `snapshot`. Nothing happened to them.
-        refused: how many an engine refused, for example to requeue, because their unique key is taken.
-            For a rerun, also the jobs that already have their copy (`Duplicate`) or cannot be copied
-            (`Invalid`).
-        skipped: the first 100 jobs that had changed or were refused, with the result.
-        after: continue here to find the next jobs. None if there are no more.
-        bulk_id: the prefix of the command ids. Use it to find them in the table `audit`.
-        newer: how many jobs match now, but have arrived or changed since the `snapshot`. Nothing happened to
-            them.
-        snapshot: after a dry run, a token for the jobs that it has counted. Otherwise None.
-    """
-
-    matched: int = 0
-    done: int = 0
-    changed: int = 0
-    refused: int = 0
-    skipped: tuple[tuple[JobId, Result], ...] = ()
-    after: str | None = None
-    bulk_id: str = ""
-    newer: int = 0
-    snapshot: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class BulkAction:
-    """What can be done to all jobs of a list.
-
-    Attributes:
-        name: also the method of `JobList`.
-        command: what is sent about each job. None for a rerun, which enqueues copies.
-        states: the states of the jobs to which it applies.
-        done: the results if it had an effect.
-        refused: the results if it did not apply.
-        default_states: the states to use if the list names none. Empty means all of `states`.
-        joins_lines: whether it may put jobs at the end of the line of their order key.
-    """
-
-    name: str
-    command: type[Cancel | Requeue | Purge] | None
-    states: frozenset[JobState]
-    done: Set[Result]
-    refused: Set[Result]
-    default_states: tuple[JobState, ...] = ()
-    joins_lines: bool = False
-
-
-CANCEL: Final = BulkAction(
-    "cancel",
-    Cancel,
-    frozenset(JobState) - TERMINAL_STATES,
-    {Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED},
-    {Result.NOT_CANCELLABLE},
-)
-REQUEUE: Final = BulkAction(
-    "requeue", Requeue, REQUEUEABLE_STATES, {Result.REQUEUED}, {Result.NOT_REQUEUEABLE}, joins_lines=True
-)
-PURGE: Final = BulkAction("purge", Purge, TERMINAL_STATES, {Result.PURGED}, {Result.NOT_PURGEABLE})
-RERUN: Final = BulkAction(
-    "rerun",
-    None,
-    TERMINAL_STATES,
-    {Result.OK},
-    {Result.DUPLICATE, Result.CONFLICT, Result.INVALID},
-    default_states=(JobState.SUCCEEDED,),
-    joins_lines=True,
-)
-ACTIONS: Final = {action.name: action for action in (CANCEL, REQUEUE, RERUN, PURGE)}
 
 
 class JobList:
@@ -211,21 +120,23 @@ class JobList:
             ProjectionBehind: as for `Client.get`.
         """
         test = payload_test(arguments) if arguments else None
-        return await self._read(self._filters, test, limit=limit, after=after, timeout=in_seconds(timeout))
+        return await self._access(timeout).page(self._filters, test, limit=limit, after=after)
 
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
 
-        A job that has changed since it was read is not touched. So it is safe to repeat the call, even after
-        an error or a crash.
+        A job is cancelled before those that it waits for, so that their end does not start it. Jobs that are
+        retried meanwhile are cancelled too, but those that arrive are not. It is safe to repeat the call,
+        even after an error or a crash.
 
         Args:
             actor: who does it. Stored as the jobs' terminal cause.
-            limit: the most jobs to look at. The latest come first, as in the list.
+            limit: the most jobs to look at. The latest come first, as in the list. A cancel takes the
+                AwaitingParent jobs before the Scheduled ones, and the running ones last.
             after: the `after` of an earlier result, to continue there.
             dry_run: only count the jobs.
             snapshot: the `snapshot` of a dry run with the same filters. Then only jobs that it has counted,
-                and that have not changed since, are touched. It includes the `limit` of the dry run. A dry
+                and that nobody has changed since, are touched. It includes the `limit` of the dry run. A dry
                 run that continues `after` another one adds its jobs to that one's snapshot.
             bulk_id: the prefix of the command ids, up to 60 characters. Random by default.
             on_progress: called with the result so far, after each 500 jobs.
@@ -250,6 +161,31 @@ class JobList:
         """
         return await self._apply(REQUEUE, oldest_first=oldest_first, **options)
 
+    async def revive(self, **options: Unpack[BulkOptions]) -> BulkResult:
+        """Revive all jobs of the list that a failed parent or batch member has cancelled, parents first.
+
+        Requeue the jobs that failed beforehand. Options and errors as for `cancel`.
+        """
+        return await self._apply(REVIVE, **options)
+
+    async def reschedule(
+        self,
+        *,
+        delay: float | timedelta | None = None,
+        due: datetime | None = None,
+        **options: Unpack[BulkOptions],
+    ) -> BulkResult:
+        """Give all waiting jobs of the list one due time, by default now. Options and errors as for `cancel`.
+
+        `limit` begins with the job that is due first, and `after` needs a `snapshot`.
+
+        Args:
+            delay, due: as for `Client.enqueue`.
+        """
+        instant = due_instant(delay, due)
+        due_time = None if instant is None else format_instant(instant)
+        return await self._apply(RESCHEDULE, due_time=due_time, **options)
+
     async def purge(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Delete all jobs of the list that have ended. Options and errors as for `cancel`."""
         return await self._apply(PURGE, **options)
@@ -271,254 +207,16 @@ class JobList:
             RERUN, generation=check_generation(generation), oldest_first=oldest_first, **options
         )
 
-    async def _read(
-        self,
-        filters: JobFilter,
-        test: PayloadTest | None = None,
-        *,
-        limit: int,
-        after: str | None,
-        timeout: float,
-    ) -> JobPage:
-        """Only the first page waits for the effects of the client's commands."""
-        if after is None:
-            await self._reads.catch_up(self._partition, timeout)
-        page = await (await self._reads.model()).page(filters, test, limit=limit, after=after)
-        return JobPage(list(map(plain, page.jobs)), page.after)
+    def _access(self, timeout: float | timedelta) -> ListAccess:
+        return ListAccess(self._dispatcher, self._reads, self._partition, in_seconds(timeout))
 
-    async def _positions(self, timeout: float) -> dict[identity.Partition, identity.Sequence]:
-        """The last event that can be read, in each partition of the list."""
-        found = await (await self._reads.current(self._partition, timeout)).positions()
-        return {
-            each: position.sequence for each, position in found.items() if self._partition in {None, each}
-        }
-
-    def _warn_of_empty_filters(self, action: BulkAction) -> None:
+    async def _apply(
+        self, action: BulkAction, *, timeout: float | timedelta = DEFAULT_TIMEOUT, **options: Any
+    ) -> BulkResult:
         message = "The filter `%s` of this %s is empty, so it matches every job. If you mean that, omit it."
         for name in self._empty_filters:
             _logger.warning(message, name, action.name)
-
-    async def _apply(
-        self,
-        action: BulkAction,
-        *,
-        generation: int = 1,
-        oldest_first: bool = False,
-        actor: str | None = None,
-        limit: int | None = None,
-        after: str | None = None,
-        dry_run: bool = False,
-        snapshot: str | None = None,
-        bulk_id: str | None = None,
-        on_progress: Callable[[BulkResult], object] | None = None,
-        timeout: float | timedelta = DEFAULT_TIMEOUT,
-    ) -> BulkResult:
-        self._warn_of_empty_filters(action)
-        seconds = in_seconds(timeout)
-        filters = narrow(self._filters, action, oldest_first=oldest_first)
-        total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)
-        known = None if snapshot is None else BulkSnapshot.read(snapshot, action.name, filters)
-        until, after = await self._bound(filters, after, seconds) if oldest_first else (None, after)
-        selection: _Selection
-        if dry_run:
-            if known is None:
-                positions = await self._positions(seconds)
-                known = BulkSnapshot.take(action.name, filters, positions, start=after)
-            selection = _Counting(known, after)
-        else:
-            selection = _Selection(after) if known is None else _Confirmed(known, after, filters.order)
-        filters = replace(filters, until=min(filter(None, (until, filters.until)), default=filters.until))
-        filters = filters if known is None else known.narrow(filters)
-
-        async def act(jobs: Sequence[JobSummary], *, is_reversed: bool, is_complete: bool) -> None:
-            nonlocal total
-            results: list[Result] = []
-            prefix = f"{total.bulk_id}-"
-            try:
-                if action.command is None:
-                    results = await rerun_all(
-                        self._dispatcher,
-                        await self._reads.model(),
-                        [job.job_id for job in jobs],
-                        actor=actor,
-                        generation=generation,
-                        bulk_id=prefix,
-                        is_reversed=is_reversed,
-                        dry_run=dry_run,
-                        timeout=seconds,
-                    )
-                elif not dry_run:
-                    replies = await self._dispatcher.control_all(
-                        action.command, jobs, actor, seconds, bulk_id=prefix
-                    )
-                    results = _results(action, jobs, replies)
-            except TidelogError as error:
-                error.add_note(f"The {action.name} of {plural(total.done, 'other job')} is done.")
-                raise
-            total = _add(total, action, jobs, results, dry_run=dry_run)
-            if is_complete:
-                # Advance `after` only now, so that it never passes jobs that are still held back.
-                total = selection.complete(total)
-                if until is not None and total.after is not None:
-                    total = replace(total, after=f"{until}~{total.after}")
-            if on_progress is not None and (jobs or is_complete):
-                on_progress(total)
-
-        held: list[JobSummary] = []
-        seen = 0
-        while limit is None or seen < limit:
-            size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
-            page = await self._read(filters, limit=size, after=selection.cursor, timeout=seconds)
-            seen += len(page.jobs)
-            jobs = selection.select(page)
-            if action.joins_lines and not dry_run:  # a later page may have an earlier job of the key
-                held += [job for job in jobs if job.order_key is not None]
-                jobs = [job for job in jobs if job.order_key is None]
-            await act(jobs, is_reversed=not oldest_first, is_complete=not held)
-            if selection.cursor is None:
-                break
-        held.sort(key=lambda job: job.enqueue_sequence)
-        for start in range(0, len(held), MAX_PAGE):
-            end = start + MAX_PAGE
-            await act(held[start:end], is_reversed=False, is_complete=end >= len(held))
-        return total
-
-    async def _bound(
-        self, filters: JobFilter, after: str | None, timeout: float
-    ) -> tuple[Instant, str | None]:
-        """Find the time at which an `oldest_first` action stops. Also returns the cursor without that time.
-
-        Without this bound, the action would reach the copies that it has created, and the requeued jobs that
-        have failed again.
-        """
-        if after is not None:
-            if (bounded := _BOUNDED.fullmatch(after)) is None:
-                raise InvalidCommand("after", "after must come from a call with oldest_first")
-            return Instant(int(bounded[1])), bounded[2]
-        while True:
-            page = await self._read(
-                replace(filters, order=JobOrder.LATEST), limit=1, after=after, timeout=timeout
-            )
-            if page.jobs or (after := page.after) is None:
-                return Instant(page.jobs[0].at + 1 if page.jobs else 1), None
-
-
-class _Selection:
-    """Chooses the jobs of each page for an action: here, all of them. `cursor` leads to the next page."""
-
-    def __init__(self, after: str | None) -> None:
-        self.cursor = after
-
-    def select(self, page: JobPage) -> list[JobSummary]:
-        """The jobs of the next page to act on."""
-        self.cursor = page.after
-        return page.jobs
-
-    def complete(self, total: BulkResult) -> BulkResult:
-        """The result after that page, with what only the selection knows."""
-        return replace(total, after=self.cursor)
-
-
-class _Counting(_Selection):
-    """The selection of a dry run. It adds the jobs to a snapshot."""
-
-    def __init__(self, snapshot: BulkSnapshot, after: str | None) -> None:
-        super().__init__(snapshot.start if after is None else after)
-        self._snapshot = snapshot
-        self._count = 0 if after is None else snapshot.count or 0
-        self._end: tuple[int, str] | None = snapshot.end
-        self._newer = 0
-
-    def select(self, page: JobPage) -> list[JobSummary]:
-        jobs = list(filter(self._snapshot.is_unchanged, super().select(page)))
-        self._count += len(jobs)
-        self._newer += len(page.jobs) - len(jobs)
-        if page.jobs:
-            self._end = int(page.jobs[-1].at), page.jobs[-1].job_id
-        return jobs
-
-    def complete(self, total: BulkResult) -> BulkResult:
-        end = None if self.cursor is None else self._end
-        snapshot = msgspec.structs.replace(self._snapshot, count=self._count, end=end)
-        return replace(total, after=self.cursor, newer=self._newer, snapshot=str(snapshot))
-
-
-class _Confirmed(_Selection):
-    """Only the jobs of a snapshot.
-
-    Jobs that have left the list are noticed only at its end, so the cursor carries the count so far.
-    """
-
-    def __init__(self, snapshot: BulkSnapshot, after: str | None, order: JobOrder) -> None:
-        self._order = order
-        continued = _CONTINUED.fullmatch(after or "")
-        super().__init__(snapshot.start if continued is None else continued[2])
-        self._snapshot = snapshot
-        self._found = 0 if continued is None else int(continued[1])
-        self._newer = 0
-
-    def select(self, page: JobPage) -> list[JobSummary]:
-        reached = [job for job in page.jobs if self._snapshot.reaches(job, self._order)]
-        self.cursor = page.after if len(reached) == len(page.jobs) else None
-        jobs = list(filter(self._snapshot.is_unchanged, reached))
-        self._found += len(jobs)
-        self._newer += len(reached) - len(jobs)
-        return jobs
-
-    def complete(self, total: BulkResult) -> BulkResult:
-        if self.cursor is not None:
-            return replace(total, after=f"{self._found}.{self.cursor}", newer=self._newer)
-        missing = max((self._snapshot.count or 0) - self._found, 0)
-        return replace(total, after=None, newer=self._newer, changed=total.changed + missing)
-
-
-def narrow(filters: JobFilter, action: BulkAction, *, oldest_first: bool = False) -> JobFilter:
-    """The jobs to which an action applies.
-
-    By default the latest come first: a job that changes moves to the start, so that it is not found again.
-    """
-    states = tuple(
-        sorted(action.states.intersection(filters.states or action.default_states or action.states))
-    )
-    if action is CANCEL and not states:  # dead letters run their undos, but only if they were asked for
-        states = tuple(sorted(REQUEUEABLE_STATES.intersection(filters.states)))
-    if not states:
-        raise InvalidCommand(
-            "states",
-            f"jobs that are {' or '.join(filters.states)} cannot be affected by {action.name}. It "
-            f"applies to {', '.join(sorted(action.states))}",
-        )
-    return replace(filters, states=states, order=JobOrder.EARLIEST if oldest_first else JobOrder.LATEST)
-
-
-def _results(action: BulkAction, jobs: Sequence[JobSummary], replies: Sequence[Reply]) -> list[Result]:
-    for job, reply in zip(jobs, replies, strict=True):
-        if reply.result not in {*action.done, *action.refused, Result.CHANGED}:
-            raise unexpected_reply(reply, f"{action.name} of {job.job_id}")
-    return [reply.result for reply in replies]
-
-
-def _add(
-    total: BulkResult,
-    action: BulkAction,
-    jobs: Sequence[JobSummary],
-    results: Sequence[Result],
-    *,
-    dry_run: bool,
-) -> BulkResult:
-    """The result after another page."""
-    skipped = [
-        (job.job_id, result) for job, result in zip(jobs, results, strict=False) if result not in action.done
-    ]
-    changed = results.count(Result.CHANGED)
-    return replace(
-        total,
-        matched=total.matched + len(jobs),
-        done=0 if dry_run else total.done + len(results) - len(skipped),
-        changed=total.changed + changed,
-        refused=total.refused + len(skipped) - changed,
-        skipped=(*total.skipped, *skipped)[:MAX_SKIPPED],
-    )
+        return await BulkRun(action, self._access(timeout), self._filters, **options).run()
 
 
 def read_filters(

@@ -9,13 +9,17 @@ from functools import partial
 from tidelog.client.building.enqueue_hooks import runs_hooks, tags_from
 from tidelog.client.building.workflow import Repair, Workflow
 from tidelog.client.errors import DEFAULT_TIMEOUT, WITHOUT_EFFECT
+from tidelog.client.lists.bulk_actions import BulkResult
+from tidelog.client.lists.cancelling import STATE_ORDER, Cancellation
+from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.many import generations, submit_many, without_blocking
 from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.commands import Cancel, Requeue, Revive
+from tidelog_events.commands import Requeue, Revive
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
+from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 
 class WorkflowMethods(ClientBase):
@@ -56,14 +60,16 @@ class WorkflowMethods(ClientBase):
             ReplyTimeout: it is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
-        cancelled: list[str] = []
-        while True:  # a job that succeeds in the meantime may start others
-            live = await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
-            jobs = [job for job in reversed(live) if not job.cancel_requested]
-            if not jobs:
-                return cancelled
-            # Children first, because the end of a parent may let them run.
-            cancelled += await self._control_jobs(Cancel, jobs, actor, timeout)
+        # Unlike a list, this read also finds a workflow that another process has just started.
+        if not await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES):
+            return []
+        jobs: list[JobSummary] = []
+        access = ListAccess(self._dispatcher, self.reads, None, timeout)
+        filters = JobFilter(states=STATE_ORDER, workflow_id=workflow_id)
+        async for _ in Cancellation(access, filters, actor, on_cancel=jobs.append).run(BulkResult()):
+            pass
+        jobs.sort(key=lambda job: (job.enqueued_at, job.partition, job.enqueue_sequence), reverse=True)
+        return [job.job_id for job in jobs if job.wire_name != JOIN_WIRE_NAME]
 
     async def repair_workflow(
         self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -97,11 +103,7 @@ class WorkflowMethods(ClientBase):
         return Repair(requeued, revived)
 
     async def _control_jobs(
-        self,
-        cls: type[Cancel | Requeue | Revive],
-        jobs: Iterable[WorkflowJob],
-        actor: str | None,
-        timeout: float,
+        self, cls: type[Requeue | Revive], jobs: Iterable[WorkflowJob], actor: str | None, timeout: float
     ) -> list[str]:
         """Send a command about each job. Returns the ids of those that it affected, except for joins."""
         jobs = list(jobs)

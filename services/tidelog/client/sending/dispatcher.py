@@ -35,6 +35,7 @@ from tidelog.util.shell import suggest
 from tidelog.values.codec import PLAIN, ValueCodec
 from tidelog_events.codec import arrays_of, encode_command, values_in
 from tidelog_events.commands import (
+    Cancel,
     CloseBatch,
     Command,
     Enqueue,
@@ -159,6 +160,7 @@ class Dispatcher:
         timeout: float,
         *,
         bulk_id: str = "",
+        **fields: Json,
     ) -> list[Reply]:
         """Send a command about each job, guarded by the version that was read. Returns the replies.
 
@@ -166,7 +168,12 @@ class Dispatcher:
         """
         commands = [
             check_command(
-                cls, command_id=f"{bulk_id}{new_id()}", actor=actor, job_id=job.job_id, if_version=job.version
+                cls,
+                command_id=f"{bulk_id}{new_id()}",
+                actor=actor,
+                job_id=job.job_id,
+                if_version=job.version,
+                **fields,
             )
             async for job in without_blocking(jobs)
         ]
@@ -236,7 +243,7 @@ class Dispatcher:
 
         if not atomic:
             in_order = len(commands) > 1 and (
-                isinstance(commands[0], StepCommand)
+                isinstance(commands[0], StepCommand | Cancel)
                 or any(getattr(each, "order_key", None) for each in commands)
             )
             request = Request(what, by_id, encode, timeout, repeat=repeat, in_order=in_order)

@@ -17,7 +17,8 @@ from starlette.responses import Response
 from tidelog.admin.views import ActivityView, QueueView
 from tidelog.client.building.checking import check_queue
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
+from tidelog.client.lists.bulk_actions import ACTIONS, RERUN, BulkAction, BulkResult
+from tidelog.client.lists.job_query import matching_tags, read_filters
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
 from tidelog.core.state.limits import demand, estimate_tokens
@@ -241,7 +242,9 @@ def _declare_bulk(action: BulkAction) -> None:
         access: Access = permitted(scope),
         options: Mapping[str, int] = Depends(read_options),
         limit: Annotated[int, Query(ge=1, le=1_000, description="The most jobs to look at.")] = 1_000,
-        after: After = None,
+        after: Annotated[  # it may contain a snapshot, which grows with the number of partitions
+            str | None, Query(description="The `after` of the last page. Use the same filters.")
+        ] = None,
         dry_run: Annotated[bool, Query(description="Only count the jobs.")] = False,
         snapshot: Annotated[
             str | None,
@@ -271,7 +274,7 @@ def _declare_bulk(action: BulkAction) -> None:
         methods=["POST"],
         operation_id=f"{action.name}_jobs",
         summary=f"{action.name.capitalize()} all jobs that match the filters",
-        description="Nothing happens to jobs that change in the meantime. To confirm the jobs first, send "
+        description="The result counts the jobs that were left out. To confirm the jobs first, send "
         "`dry_run`, and then the same filters with the `snapshot` of its result. While `after` is not null, "
         "repeat the request with it, and with the same filters, `snapshot` and `bulk_id`.",
         responses=returns(BulkResult),

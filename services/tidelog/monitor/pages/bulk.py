@@ -17,8 +17,9 @@ from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, narrow
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
-from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, narrow
+from tidelog.client.lists.cancelling import in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
@@ -39,7 +40,8 @@ from tidelog.util.formatting import plural
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
-from tidelog_events.replies import Result
+from tidelog_events.replies import Reply, Result
+from tidelog_events.states import JobState
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
 
@@ -202,6 +204,26 @@ for _kind, _bulk in ACTIONS.items():
     _declare(_kind, _bulk)
 
 
+async def _in_order(page: Page, bulk: BulkAction, commands: list[tuple[str, Command]]) -> list[list[Command]]:
+    """The commands about ticked jobs, in groups that are sent one after another."""
+    by_id = {JobId(job_id): command for job_id, command in commands}
+    if bulk is not CANCEL and not bulk.joins_lines:
+        return [[command for _, command in commands]]
+    projection = await page.connections.projection()
+    found = {job.job_id: job for job in await projection.among(JobFilter(), by_id)}
+    if bulk.joins_lines:  # the list shows the latest jobs first
+        places: dict[str, int] = {job_id: job.enqueue_sequence for job_id, job in found.items()}
+        return [[command for _, command in sorted(commands, key=lambda each: places.get(each[0], 0))]]
+    running = [job_id for job_id, job in found.items() if job.state is JobState.LEASED]
+    waiters = await projection.waiters(by_id, only_callers=False)
+    order = [
+        wave
+        for some in ([job_id for job_id in by_id if job_id not in running], running)
+        for wave in in_waves(some, waiters, lane=str)
+    ]
+    return [[by_id.pop(job_id) for job_id in wave if job_id in by_id] for wave in order]
+
+
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
 async def run_for_ticked(page: Page) -> Response:
     """Apply an action to the jobs that are ticked, unless they have changed since the user saw them."""
@@ -223,13 +245,10 @@ async def run_for_ticked(page: Page) -> Response:
             commands.append((job_id, await prepare_rerun(page.connections, page.visit.access, job_id)))
         except InvalidCommand:
             impossible += 1
-    if bulk.joins_lines:  # the list shows the latest jobs first
-        projection = await page.connections.projection()
-        found = [await projection.job(JobId(job_id)) for job_id, _ in commands]
-        places: dict[str, int] = {job.job_id: job.enqueue_sequence for job in found if job is not None}
-        commands.sort(key=lambda each: places.get(each[0], 0))
     client = await page.connections.client()
-    replies = await asyncio.gather(*(client.execute(command) for _, command in commands))
+    replies: list[Reply] = []
+    for wave in await _in_order(page, bulk, commands):
+        replies += await asyncio.gather(*map(client.execute, wave))
     results = Counter(reply.result for reply in replies)
     done = sum(results[result] for result in bulk.done)
     notice = f"{plural(done, 'job')} {_PAST[kind]}."

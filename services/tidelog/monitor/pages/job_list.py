@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from starlette.datastructures import QueryParams
 
-from tidelog.client.lists.job_query import ACTIONS
+from tidelog.client.lists.bulk_actions import ACTIONS
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.explain.bulk_warnings import WARNINGS
 from tidelog.monitor.api.lists import job_filter

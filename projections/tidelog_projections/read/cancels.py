@@ -1,0 +1,126 @@
+"""What the cancel of a list must know beyond its pages.
+
+| query | result |
+|---|---|
+| `among` | those of some jobs that match a filter |
+| `waiters` | the jobs that the end of some jobs could start |
+| `earlier_states` | the states of jobs at a snapshot |
+
+A role may cancel with only the rights to list jobs. So without further rights, the last two find nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from asyncpg import InsufficientPrivilegeError
+
+from tidelog_events.identity import JobId, Sequence
+from tidelog_events.states import JobState
+from tidelog_projections.read.access import READABLE_AUDIT, Readable
+from tidelog_projections.read.jobs import (
+    SUMMARY_COLUMNS,
+    SUMMARY_TAGS,
+    JobFilter,
+    JobSummary,
+    plan_scan,
+    possible_states,
+    read_summary,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from tidelog_projections.postgres.connection import Connection
+
+_logger = logging.getLogger(__name__)
+
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
+# `OFFSET 0` makes Postgres look up each job by its key, whatever the statistics say.
+_WAITERS: Final = """
+WITH RECURSIVE edge (job_id, waiter) AS (
+    SELECT NULL::text COLLATE "C", unnest($1::text[]) COLLATE "C"
+    UNION
+    SELECT e.waiter, w.job_id FROM edge e,
+    LATERAL (
+        SELECT job_id, queue, state, member_of, caller, order_key, order_position
+        FROM tidelog.jobs WHERE job_id = e.waiter OFFSET 0
+    ) j,
+    LATERAL (
+        SELECT j.caller ->> 'job_id' COLLATE "C" AS job_id, true AS is_caller
+        UNION ALL SELECT j.member_of, false WHERE NOT $2
+        UNION ALL SELECT job_id, false FROM tidelog.job_dependencies WHERE parent_id = j.job_id AND NOT $2
+        UNION ALL SELECT job_id, false FROM tidelog.jobs
+        WHERE queue = j.queue AND order_key = j.order_key AND order_position > j.order_position
+            AND j.state <> 'AwaitingParent' AND NOT $2
+        OFFSET 0
+    ) w
+    WHERE (
+        SELECT state = 'AwaitingParent' OR w.is_caller AND terminal_at IS NULL
+        FROM tidelog.jobs WHERE job_id = w.job_id
+    )
+)
+SELECT job_id, array_agg(waiter) FROM edge WHERE job_id IS NOT NULL GROUP BY job_id
+"""
+_EARLIER_STATES: Final = f"""
+SELECT m.job_id, t.state FROM unnest($1::text[], $2::bigint[]) AS m (job_id, sequence), LATERAL (
+    SELECT state FROM tidelog.job_transitions WHERE job_id = m.job_id AND sequence <= m.sequence
+    ORDER BY ordinal DESC LIMIT 1
+) t
+WHERE {READABLE_AUDIT} = {Readable.ALL}
+    AND NOT EXISTS (SELECT FROM tidelog.audit WHERE target = m.job_id AND sequence > m.sequence OFFSET 0)
+    AND NOT ($3 AND EXISTS (
+        SELECT FROM tidelog.job_transitions
+        WHERE job_id = m.job_id AND sequence > m.sequence AND type IN ('retry_scheduled', 'dead_lettered')
+        OFFSET 0
+    ))
+"""
+
+
+async def among(connection: Connection, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
+    """Those of some jobs that match the filters, in no order."""
+    scan = await plan_scan(connection, filters)
+    ids, states = map(scan.arguments.add, (list(job_ids), sorted(possible_states(filters))))
+    conditions = " AND ".join([f"j.state = ANY({states}::text[])", *scan.indexed, *scan.rest])
+    rows = await connection.fetch(
+        f"SELECT found.*, {SUMMARY_TAGS} FROM unnest({ids}::text[]) AS wanted (id), LATERAL ("
+        f"SELECT {SUMMARY_COLUMNS}, {conditions} AS matches FROM tidelog.jobs j WHERE j.job_id = wanted.id"
+        " OFFSET 0) AS found WHERE matches",
+        *scan.arguments,
+    )
+    return [read_summary(row) for row in rows]
+
+
+async def waiters(
+    connection: Connection, job_ids: Collection[JobId], *, only_callers: bool
+) -> dict[JobId, list[JobId]]:
+    """The jobs that wait for each of some jobs, and those that wait for these in turn.
+
+    They are a job's caller, its batch and its dependents. The first job of an order key has the whole line.
+    """
+    try:
+        rows = await connection.fetch(_WAITERS, list(job_ids), only_callers)
+    except InsufficientPrivilegeError as error:
+        _logger.warning(
+            "This cancel may start jobs that wait for others. Grant the role this right: %s", error
+        )
+        return {}
+    return {row[0]: row[1] for row in rows}
+
+
+async def earlier_states(
+    connection: Connection, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+) -> dict[JobId, JobState]:
+    """The state of each job at a sequence of its partition, if its history goes back so far.
+
+    Jobs that an operator has changed since are left out. With `unless_failed`, so are those that have failed.
+    """
+    try:
+        rows = await connection.fetch(
+            _EARLIER_STATES, list(sequences), list(sequences.values()), unless_failed
+        )
+    except InsufficientPrivilegeError:
+        return {}
+    return {row["job_id"]: JobState(row["state"]) for row in rows}

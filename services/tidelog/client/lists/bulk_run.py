@@ -1,0 +1,271 @@
+"""`BulkRun`: one call of an action on a list.
+
+Most actions go through the list once. The cancel of jobs that have not ended needs more: see `cancelling.py`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import msgspec
+
+from tidelog.client.building.ids import new_id
+from tidelog.client.errors import InvalidCommand
+from tidelog.client.lists.bulk_actions import (
+    CANCEL,
+    RESCHEDULE,
+    REVIVE,
+    BulkAction,
+    BulkResult,
+    add_results,
+    narrow,
+)
+from tidelog.client.lists.bulk_snapshot import BulkSnapshot
+from tidelog.client.lists.cancelling import CURSOR_MARK, Cancellation
+from tidelog.client.lists.list_access import ListAccess
+from tidelog.client.rerun import rerun_all
+from tidelog.util.formatting import plural
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import JobId
+from tidelog_events.instants import Instant
+from tidelog_events.replies import Result
+from tidelog_events.states import TERMINAL_STATES
+from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
+
+_CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
+_BOUNDED: Final = re.compile(r"([0-9]{1,17})~(.+)")
+
+
+@dataclass
+class BulkRun:
+    """The fields after `filters` are the arguments of the action's method in `JobList`."""
+
+    action: BulkAction
+    access: ListAccess
+    filters: JobFilter
+    generation: int = 1
+    due_time: str | None = None
+    oldest_first: bool = False
+    actor: str | None = None
+    limit: int | None = None
+    after: str | None = None
+    dry_run: bool = False
+    snapshot: str | None = None
+    bulk_id: str | None = None
+    on_progress: Callable[[BulkResult], object] | None = None
+
+    def __post_init__(self) -> None:
+        self.filters = narrow(self.filters, self.action, oldest_first=self.oldest_first)
+        self._total = BulkResult(after=self.after, bulk_id=new_id() if self.bulk_id is None else self.bulk_id)
+        self._prefix = f"{self._total.bulk_id}-"
+
+    async def run(self) -> BulkResult:
+        """Apply the action. An error gets a note that says how far it came."""
+        name = self.action.name
+        known = None if self.snapshot is None else BulkSnapshot.read(self.snapshot, name, self.filters)
+        if self.action is RESCHEDULE and self.after is not None and known is None and not self.dry_run:
+            raise InvalidCommand(
+                "after", "a reschedule moves jobs within the list, so after needs the snapshot of a dry run"
+            )
+        try:
+            if self.action is CANCEL and not self.dry_run and TERMINAL_STATES.isdisjoint(self.filters.states):
+                await self._cancel(known)
+            else:
+                await self._go_through(known)
+        except TidelogError as error:
+            if not self.dry_run and (self._total.done or not isinstance(error, InvalidCommand)):
+                error.add_note(f"The {name} of {plural(self._total.done, 'other job')} is done.")
+            raise
+        return self._total
+
+    def _report(self, total: BulkResult) -> None:
+        self._total = total
+        if self.on_progress is not None:
+            self.on_progress(total)
+
+    async def _cancel(self, known: BulkSnapshot | None) -> None:
+        if self.after is None:
+            await self.access.catch_up()
+        cancellation = Cancellation(self.access, self.filters, self.actor, self._prefix)
+        if self.after is not None and self.after.startswith(CURSOR_MARK):
+            cancellation.resume(self.after, known)
+        else:  # the cursor of a dry run or of an earlier release says where in the list to begin
+            first = (
+                _Selection(self.after) if known is None else _Confirmed(known, self.after, JobOrder.LATEST)
+            )
+            snapshot = known or BulkSnapshot.take(CANCEL.name, self.filters, await self.access.positions())
+            snapshot = msgspec.structs.replace(snapshot, start=first.cursor)
+            cancellation.begin(snapshot, first.found, is_confirmed=known is not None)
+        async for total in cancellation.run(self._total, self.limit):
+            self._report(total)
+
+    async def _go_through(self, known: BulkSnapshot | None) -> None:
+        action, filters, limit = self.action, self.filters, self.limit
+        after = None if action is CANCEL and (self.after or "").startswith(CURSOR_MARK) else self.after
+        until, after = await self._bound(after) if self.oldest_first else (None, after)
+        selection: _Selection
+        if self.dry_run:
+            known = known or BulkSnapshot.take(
+                action.name, filters, await self.access.positions(), start=after
+            )
+            selection = _Counting(known, after)
+        else:
+            selection = _Selection(after) if known is None else _Confirmed(known, after, filters.order)
+        filters = replace(filters, until=min(filter(None, (until, filters.until)), default=filters.until))
+        filters = filters if known is None else known.narrow(filters)
+
+        async def act(jobs: Sequence[JobSummary], *, is_reversed: bool, is_complete: bool) -> None:
+            results = await self._send(jobs, is_reversed=is_reversed)
+            total = add_results(self._total, action, [job.job_id for job in jobs], results)
+            total = replace(total, done=0) if self.dry_run else total
+            if is_complete:
+                # Advance `after` only now, so that it never passes jobs that are still held back.
+                total = selection.complete(total)
+                if until is not None and total.after is not None:
+                    total = replace(total, after=f"{until}~{total.after}")
+            if jobs or is_complete:
+                self._report(total)
+
+        held: dict[JobId, JobSummary] = {}
+        seen = 0
+        while limit is None or seen < limit:
+            size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
+            page = await self.access.page(filters, limit=size, after=selection.cursor)
+            seen += len(page.jobs)
+            jobs = selection.select(JobPage(list(filter(action.applies_to, page.jobs)), page.after))
+            if not self.dry_run:
+                held |= {job.job_id: job for job in jobs if action.waits_for_list(job)}
+            jobs = [job for job in jobs if job.job_id not in held]
+            await act(jobs, is_reversed=not self.oldest_first, is_complete=not held)
+            if selection.cursor is None:
+                break
+        if held:
+            left = sorted(held.values(), key=lambda job: job.enqueue_sequence)
+            left = await self._revive(left) if action is REVIVE else left
+            for start in range(0, len(left) or 1, MAX_PAGE):
+                end = start + MAX_PAGE
+                await act(left[start:end], is_reversed=False, is_complete=end >= len(left))
+
+    async def _send(self, jobs: Sequence[JobSummary], *, is_reversed: bool = False) -> list[Result]:
+        if self.action.command is None:
+            return await rerun_all(
+                self.access.dispatcher,
+                await self.access.reads.model(),
+                [job.job_id for job in jobs],
+                actor=self.actor,
+                generation=self.generation,
+                bulk_id=self._prefix,
+                is_reversed=is_reversed,
+                dry_run=self.dry_run,
+                timeout=self.access.timeout,
+            )
+        if self.dry_run:
+            return []
+        fields = {"due_time": self.due_time} if self.action is RESCHEDULE else {}
+        return await self.access.send(self.action, jobs, self.actor, self._prefix, **fields)
+
+    async def _revive(self, jobs: list[JobSummary]) -> list[JobSummary]:
+        """Revive jobs as long as that succeeds for some, and return the rest.
+
+        A job is refused while its parent is still Cancelled, and partitions decide in no common order.
+        """
+        while True:
+            revived: set[JobId] = set()
+            for start in range(0, len(jobs), MAX_PAGE):
+                some = jobs[start : start + MAX_PAGE]
+                results = zip(some, await self._send(some), strict=True)
+                done = [job.job_id for job, result in results if result is Result.REVIVED]
+                revived.update(done)
+                self._report(add_results(self._total, REVIVE, done, [Result.REVIVED] * len(done)))
+            if not revived:
+                return jobs
+            jobs = [job for job in jobs if job.job_id not in revived]
+
+    async def _bound(self, after: str | None) -> tuple[Instant, str | None]:
+        """Find the time at which an `oldest_first` action stops. Also returns the cursor without that time.
+
+        Without this bound, the action would reach the copies that it has created, and the requeued jobs that
+        have failed again.
+        """
+        if after is not None:
+            if (bounded := _BOUNDED.fullmatch(after)) is None:
+                raise InvalidCommand("after", "after must come from a call with oldest_first")
+            return Instant(int(bounded[1])), bounded[2]
+        while True:
+            page = await self.access.page(replace(self.filters, order=JobOrder.LATEST), limit=1, after=after)
+            if page.jobs or (after := page.after) is None:
+                return Instant(page.jobs[0].at + 1 if page.jobs else 1), None
+
+
+class _Selection:
+    """Chooses the jobs of each page for an action: here, all of them. `cursor` leads to the next page."""
+
+    def __init__(self, after: str | None) -> None:
+        self.cursor = after
+        self.found = 0
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        """The jobs of the next page to act on."""
+        self.cursor = page.after
+        return page.jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        """The result after that page, with what only the selection knows."""
+        return replace(total, after=self.cursor)
+
+
+class _Counting(_Selection):
+    """The selection of a dry run. It adds the jobs to a snapshot."""
+
+    def __init__(self, snapshot: BulkSnapshot, after: str | None) -> None:
+        super().__init__(snapshot.start if after is None else after)
+        self._snapshot = snapshot
+        self._count = 0 if after is None else snapshot.count or 0
+        self._end: tuple[int, str] | None = snapshot.end
+        self._newer = 0
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        jobs = list(filter(self._snapshot.is_unchanged, super().select(page)))
+        self._count += len(jobs)
+        self._newer += len(page.jobs) - len(jobs)
+        if page.jobs:
+            self._end = int(page.jobs[-1].at), page.jobs[-1].job_id
+        return jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        end = None if self.cursor is None else self._end
+        snapshot = msgspec.structs.replace(self._snapshot, count=self._count, end=end)
+        return replace(total, after=self.cursor, newer=self._newer, snapshot=str(snapshot))
+
+
+class _Confirmed(_Selection):
+    """Only the jobs of a snapshot.
+
+    Jobs that have left the list are noticed only at its end, so the cursor carries the count so far.
+    """
+
+    def __init__(self, snapshot: BulkSnapshot, after: str | None, order: JobOrder) -> None:
+        self._order = order
+        continued = _CONTINUED.fullmatch(after or "")
+        super().__init__(snapshot.start if continued is None else continued[2])
+        self._snapshot = snapshot
+        self.found = 0 if continued is None else int(continued[1])
+        self._newer = 0
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        reached = [job for job in page.jobs if self._snapshot.reaches(job, self._order)]
+        self.cursor = page.after if len(reached) == len(page.jobs) else None
+        jobs = list(filter(self._snapshot.is_unchanged, reached))
+        self.found += len(jobs)
+        self._newer += len(reached) - len(jobs)
+        return jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        if self.cursor is not None:
+            return replace(total, after=f"{self.found}.{self.cursor}", newer=self._newer)
+        missing = max((self._snapshot.count or 0) - self.found, 0)
+        return replace(total, after=None, newer=self._newer, changed=total.changed + missing)

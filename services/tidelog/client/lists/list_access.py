@@ -1,0 +1,59 @@
+"""`ListAccess`: how a list reads its jobs, and sends commands about them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tidelog.client.errors import unexpected_reply
+from tidelog.client.lists.bulk_actions import BulkAction
+from tidelog.client.reading import Reads
+from tidelog.client.sending.dispatcher import Dispatcher
+from tidelog_events import identity
+from tidelog_events.jsontext import Json
+from tidelog_events.replies import Result
+from tidelog_events.wire import plain
+from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
+from tidelog_projections.read.payloads import PayloadTest
+
+
+@dataclass(frozen=True, slots=True)
+class ListAccess:
+    """The connections for one call on a list. `partition` is that of the list's queue, if it names one."""
+
+    dispatcher: Dispatcher
+    reads: Reads
+    partition: identity.Partition | None
+    timeout: float
+
+    async def catch_up(self) -> None:
+        """Wait until the list shows the effects of the client's commands. Raises `ProjectionBehind`."""
+        await self.reads.catch_up(self.partition, self.timeout)
+
+    async def page(
+        self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
+    ) -> JobPage:
+        """Only the first page waits for the effects of the client's commands."""
+        if after is None:
+            await self.catch_up()
+        page = await (await self.reads.model()).page(filters, test, limit=limit, after=after)
+        return JobPage(list(map(plain, page.jobs)), page.after)
+
+    async def positions(self) -> dict[identity.Partition, identity.Sequence]:
+        """The last event that can be read, in each partition of the list."""
+        found = await (await self.reads.current(self.partition, self.timeout)).positions()
+        return {each: position.sequence for each, position in found.items() if self.partition in {None, each}}
+
+    async def send(
+        self, action: BulkAction, jobs: Sequence[JobSummary], actor: str | None, prefix: str, **fields: Json
+    ) -> list[Result]:
+        """Send the command of an action about each job, and return the results. A rerun has no command."""
+        if action.command is None:
+            raise ValueError(f"{action.name} has no command")
+        replies = await self.dispatcher.control_all(
+            action.command, jobs, actor, self.timeout, bulk_id=prefix, **fields
+        )
+        for job, reply in zip(jobs, replies, strict=True):
+            if reply.result not in {*action.done, *action.refused, Result.CHANGED}:
+                raise unexpected_reply(reply, f"{action.name} of {job.job_id}")
+        return [reply.result for reply in replies]

@@ -1,0 +1,61 @@
+"""`cancel`, `revive` and `reschedule` with filters."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+
+from tests.cli.running import Installation
+
+from tidelog.client.lists.list_access import ListAccess
+
+DELAYED = ("--delay", "3600")
+
+
+def test_a_cancel_releases_none_of_its_jobs(running, monkeypatch):
+    monkeypatch.setattr("tidelog.client.lists.cancelling.MAX_PAGE", 1)
+    mine = ("--tag", "released=never")
+    running.enqueue("later", "ledger/deposit", None, "--order-key", "account", *DELAYED, *mine)
+    running.enqueue("later", "ledger/withdrawal", None, "--order-key", "account", *mine)
+    chain = ["ledger/withdrawal", "statements/print", "letters/send", "ledger/close"]
+    for parent, job_id in pairwise(chain):
+        running.enqueue("later", job_id, None, "--parent", parent, "--mode", "OnAnyTerminal", *mine)
+    snapshot = running.run("cancel", *mine, "--dry-run").stderr.split()[-2:]
+    assert running.run("cancel", *mine, *snapshot).stdout == "5 cancelled, 0 had changed, 0 refused\n"
+    assert [running.events(job_id) for job_id in chain] == [["enqueued", "cancelled"]] * 4
+
+
+def test_jobs_are_revived_and_rescheduled_by_filters(running: Installation) -> None:
+    running.enqueue("no-handler", "greetings/outage")
+    running.ended("greetings/outage")
+    chain = ["greetings/outage", "outage-a/first", "outage-b/second"]
+    for parent, job_id in pairwise(chain):
+        running.enqueue("later", job_id, None, "--parent", parent, "--tag", "outage")
+    assert running.json("revive", "--tag", "outage")["refused"] == 2
+    running.run("pause", "greetings")
+    try:
+        running.run("requeue", "greetings/outage")
+        assert running.run("revive", "--tag", "outage").stdout == "2 revived, 0 had changed, 0 refused\n"
+        assert running.json("reschedule", "--tag", "outage", "--retrying")["matched"] == 0
+        assert running.json("reschedule", "--tag", "outage", "--due", "2999-01-01")["done"] == 2
+        assert {running.job(job_id)["due_time"] for job_id in chain[1:]} == {"2999-01-01T00:00:00Z"}
+    finally:
+        running.run("resume", "greetings")
+    for wrong in (["revive"], ["revive", "--tag", ""], ["reschedule", chain[1], "--tag", "outage"]):
+        assert running.run(*wrong).exit_code == 2
+
+
+def test_an_interrupted_command_says_how_many_jobs_it_has_changed(running, monkeypatch):
+    async def interrupted(*arguments):
+        if sent:
+            asyncio.current_task().cancel()  # as on SIGTERM
+        sent.append(await send(*arguments))
+        return sent[-1]
+
+    for key in "abc":
+        running.enqueue("later", f"interrupted/{key}", None, *DELAYED)
+    send, sent = ListAccess.send, []
+    monkeypatch.setattr(ListAccess, "send", interrupted)
+    monkeypatch.setattr("tidelog.client.lists.cancelling.MAX_PAGE", 2)
+    done = running.run("cancel", "--queue", "interrupted")
+    assert (done.exit_code, "Interrupted: 2 cancelled" in done.stderr) == (143, True)

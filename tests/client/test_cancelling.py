@@ -1,0 +1,252 @@
+"""The cancel of a list starts none of its jobs, and leaves none behind in silence."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from datetime import timedelta
+
+import pytest
+
+from tidelog import App, CallFailed, JobContext, Retry, Signal, Snooze, StrictContext
+from tidelog.client.errors import ProjectionBehind
+from tidelog.client.reading import Reads
+from tidelog.client.sending.dispatcher import Dispatcher
+from tidelog.testing import Harness, SyncHarness, WorkerSettings
+from tidelog_projections.errors import InvalidQuery
+
+# ruff: noqa: S311  the cases are seeded
+
+app = App()
+OFTEN = Retry(max_attempts=1_000, delays=[2])
+QUEUES = ("a", "b", "c")
+started = []
+
+
+@app.job("fails", retry=OFTEN)
+async def fails(ctx: JobContext, tag: str | None = None) -> None:
+    if tag and ctx.attempt > 1:
+        ctx.add_tag(tag)
+    raise ConnectionError("the bank does not answer")
+
+
+@app.job("snoozes")
+async def snoozes() -> None:
+    raise Snooze(3)
+
+
+@app.job("waits")
+async def waits(ctx: JobContext) -> None:
+    started.append(ctx.job_id)
+
+
+@app.job("calls")
+async def calls(ctx: StrictContext, queue: str, key: str | None, depth: int) -> None:
+    child = calls.job(queue, key, depth - 1) if depth else fails.job()
+    try:
+        await ctx.call("child", child, queue=queue, order_key=None if depth else key, tags=["mine"])
+    except CallFailed:
+        started.append(ctx.job_id)
+
+
+@app.job("runs")
+async def runs() -> None:
+    await asyncio.sleep(86_400)
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    started.clear()
+    monkeypatch.setattr("tidelog.client.lists.cancelling.MAX_PAGE", 4)
+
+
+def work_between_commands(monkeypatch, h, choose, seconds=(0,)):
+    """Time passes after each read, partitions decide in any order, and workers react to each command."""
+    send = Dispatcher.control_all
+
+    async def slowly(self, cls, jobs, *arguments, **options):
+        await h.advance(choose.choice(seconds))
+        turns = {queue: choose.random() for queue in sorted({self.partition(job.queue) for job in jobs})}
+        replies = {}
+        for job in sorted(jobs, key=lambda job: turns[self.partition(job.queue)]):
+            [replies[job.job_id]] = await send(self, cls, [job], *arguments, **options)
+            await h.run_due()
+        return [replies[job.job_id] for job in jobs]
+
+    monkeypatch.setattr(Dispatcher, "control_all", slowly)
+
+
+async def tangle(h, choose):
+    """Jobs that never end by themselves, and jobs that wait for them. Some of those are not `mine`."""
+    jobs, keys = [], set()
+
+    async def add(queue, **options):
+        options |= {"queue": queue, "tags": ["mine"], "workflow_id": "flow"}
+        kind, key = choose.choice(["alone", "line", "line", "dependent", "dependent", "signal"]), None
+        job = choose.choice([fails, snoozes]).job()
+        if kind == "line" and "member_of" not in options:
+            key = choose.choice("xy")
+            job = waits.job() if (queue, key) in keys else job
+            keys.add((queue, key))
+        elif kind == "signal":
+            job, options["signal"] = waits.job(), Signal("never", timeout=86_400)
+        elif kind == "dependent" and jobs:
+            job, options["parents"] = waits.job(), choose.sample(jobs, min(len(jobs), 2))
+            options["mode"] = choose.choice(["OnAnyTerminal", "OnSuccess"])
+            if options["mode"] == "OnSuccess" and choose.random() < 0.3:  # it passes a cancel on
+                options |= {"tags": [], "workflow_id": None}
+        delay = choose.choice([0, 0, 3, 8]) if job.wire_name == "waits" else 0
+        return await h.enqueue(job, order_key=key, delay=delay, **options)
+
+    for _ in range(25):
+        queue, kind = choose.choice(QUEUES), choose.random()
+        mine = {"queue": queue, "tags": ["mine"], "workflow_id": "flow"}
+        if kind < 0.15:
+            batch = await h.enqueue(waits.job(), batch=True, mode="OnAnyTerminal", **mine)
+            members = [await add(queue, member_of=batch) for _ in range(2)]
+            await h.close_batch(batch)
+            jobs += [batch, *members]
+        elif kind < 0.3:
+            call = calls.job(choose.choice(QUEUES), choose.choice([None, "called"]), choose.randrange(2))
+            jobs.append(await h.enqueue(call, **mine))
+        else:
+            jobs.append(await add(queue))
+        await h.advance(choose.choice([0, 0, 1]))
+    await h.advance(10)
+    assert started == []
+    assert len(h.failures) > 5
+
+
+async def cancel_in_calls(jobs, **options):
+    results = [await jobs.cancel(**options)]
+    while results[-1].after is not None:
+        results.append(await jobs.cancel(after=results[-1].after, **options))
+    assert all(each.matched <= (options.get("limit") or each.matched) for each in results)
+    return [sum(getattr(each, name) for each in results) for name in ("done", "changed", "newer")]
+
+
+def live(h):
+    return {job.job_id for job in h.jobs() if not job.state.is_terminal}
+
+
+@pytest.mark.parametrize("way", ["at once", "in calls", "snapshot", "snapshot in calls", "workflow"])
+@pytest.mark.parametrize("seed", range(10))
+async def test_no_selected_job_starts_or_survives(monkeypatch, seed, way):
+    choose = random.Random(seed)
+    async with Harness(app, partitions=3, worker=WorkerSettings(queues=(*QUEUES, "other"))) as h:
+        await tangle(h, choose)
+        # A snapshot cannot tell whether a failure has added a tag, so those cancels have no filter.
+        is_confirmed = way.startswith("snapshot")
+        jobs = h.client.jobs() if is_confirmed else h.client.jobs(tags=["mine"])
+        snapshot = (await jobs.cancel(dry_run=True)).snapshot if is_confirmed else None
+        spared = await h.enqueue(fails.job(), queue="other")
+        await h.advance(7)
+        work_between_commands(monkeypatch, h, choose, seconds=(0, 0, 1, 2))
+        if way == "workflow":
+            await h.cancel_workflow("flow")
+        else:
+            limit = choose.choice([1, 3, 10]) if way.endswith("in calls") else None
+            await cancel_in_calls(jobs, limit=limit, snapshot=snapshot)
+        await h.advance(10)
+        assert (started, live(h)) == ([], {spared})
+
+
+async def test_a_running_job_keeps_its_limit_until_the_others_are_cancelled(monkeypatch):
+    async with Harness(app) as h:
+        await h.set_key_limit("default", 1)
+        await h.enqueue(runs.job(), concurrency_key="ann")
+        for _ in range(6):
+            await h.enqueue(waits.job(), concurrency_key="ann")
+        await h.advance(1)
+        await h.run_due()
+        assert len(h.jobs(state="Leased")) == 1
+        work_between_commands(monkeypatch, h, random.Random(0))
+        assert (await h.client.jobs().cancel()).done == 7
+        assert (started, live(h)) == ([], set())
+
+
+async def test_a_snapshot_follows_retries_but_spares_what_somebody_has_changed():
+    async with Harness(app) as h:
+        _, moved, paused = await h.enqueue_many([fails.job() for _ in range(3)])
+        dead = await h.enqueue(fails.job(), retry=Retry(max_attempts=1))
+        await h.run_due()
+        snapshot = (await h.client.jobs().cancel(dry_run=True)).snapshot
+        await h.reschedule(moved, delay=1)
+        await h.requeue(dead)
+        await h.pause_queue("default")
+        await h.pause_job(paused)
+        await h.pause_job(dead)
+        await h.resume_queue("default")
+        await h.advance(5)
+        assert await cancel_in_calls(h.client.jobs(), snapshot=snapshot) == [1, 2, 3]
+        assert live(h) == {moved, paused, dead}
+
+
+async def test_a_snapshot_reports_the_jobs_that_may_have_joined_its_list_by_a_failure():
+    async with Harness(app) as h:
+        counted = await h.enqueue(fails.job(), tags=["bad"])
+        joined = await h.enqueue(fails.job(tag="bad"))
+        await h.enqueue(snoozes.job(), tags=["bad"])
+        await h.run_due()
+        bad = h.client.jobs(tags=["bad"])
+        snapshot = (await bad.cancel(dry_run=True)).snapshot
+        await h.advance(5)
+        assert await cancel_in_calls(bad, snapshot=snapshot) == [1, 1, 2]
+        assert live(h) == {counted, joined}
+
+
+async def test_jobs_that_join_the_list_during_a_cancel_are_only_counted():
+    async with Harness(app) as h:
+        line = [await h.enqueue(waits.job(), order_key="k") for _ in range(3)]
+        await h.enqueue(waits.job())
+        scheduled = h.client.jobs(states=["Scheduled"])
+        first = await scheduled.cancel(limit=1)
+        arrived = await h.enqueue(waits.job())
+        last = await scheduled.cancel(after=first.after)
+        assert (first.done, last.done, last.newer, live(h)) == (1, 1, 2, {*line[1:], arrived})
+        with pytest.raises(InvalidQuery, match="other filters"):
+            await h.client.jobs(queue="other").cancel(after=first.after)
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+async def test_a_cancel_continues_at_the_cursor_of_a_list(is_confirmed):
+    """Release 0.8.0 returned such cursors. With a snapshot, they begin with the number of jobs so far."""
+    async with Harness(app) as h:
+        ids = [await h.enqueue(waits.job(), delay=delay) for delay in (1, 2, 2, 2, 3)]
+        jobs = h.client.jobs(until=h.now + timedelta(minutes=1))
+        after = (await jobs.cancel(dry_run=True, limit=2)).after
+        snapshot = (await jobs.cancel(dry_run=True)).snapshot if is_confirmed else None
+        result = await jobs.cancel(after=f"2.{after}" if is_confirmed else after, snapshot=snapshot)
+        assert (result.done, result.changed, result.newer, result.after) == (3, 0, 0, None)
+        assert live(h) == {max(ids[1:4]), ids[4]}
+
+
+async def test_a_job_that_always_changes_first_is_reported(monkeypatch):
+    async with Harness(app) as h:
+        job_id = await h.enqueue(fails.job())
+        work_between_commands(monkeypatch, h, random.Random(0), seconds=(2,))
+        result = await h.client.jobs().cancel()
+        assert (result.matched, result.changed, result.skipped) == (1, 1, ((job_id, "Changed"),))
+
+
+async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog):
+    async def catch_up(*_):
+        if len(live(h)) < 6:
+            raise ProjectionBehind(0, 1)
+        return 1
+
+    async with Harness(app) as h:
+        await h.enqueue_many([waits.job() for _ in range(6)])
+        monkeypatch.setattr(Reads, "catch_up", catch_up)
+        assert (await h.client.jobs().cancel()).done == 6
+        assert "Postgres is behind" in caplog.text
+
+
+def test_a_long_chain_is_cancelled_from_its_end(monkeypatch):
+    monkeypatch.undo()
+    with SyncHarness(app) as h:
+        chain = [h.enqueue(waits.job(), delay=5)]
+        for _ in range(1_100):
+            chain.append(h.enqueue(waits.job(), parents=chain[-1:], mode="OnAnyTerminal"))
+        assert h.client.jobs().cancel().done == len(chain)
+        assert not [event for event in h.transitions() if event.TYPE == "released"]

@@ -1,0 +1,76 @@
+"""The queries that order the cancel of a list, and that follow its jobs."""
+
+from __future__ import annotations
+
+from uuid import uuid4
+
+import pytest
+from tests.projections.story import Story, batch_of
+
+from tidelog_events.states import JobState
+from tidelog_projections.read import cancels
+from tidelog_projections.read.jobs import JobFilter
+
+
+@pytest.fixture
+async def story(projection):
+    story = Story()
+    for key in ("head", "second", "third"):
+        story.enqueue(f"q/{key}", order_key="line", tags=["mine"])
+    story.enqueue("q/batch", batch=True, mode="OnAnyTerminal")
+    story.enqueue("q/member", member_of="q/batch", parents=["q/second"])
+    story.enqueue("q/after", parents=["q/batch"], tags=["mine"])
+    story.enqueue("q/ended", parents=["q/batch"])
+    story.do("cancel", job_id="q/ended")
+    await projection.apply(batch_of(story.take()))
+    return story
+
+
+@pytest.mark.usefixtures("story")
+async def test_waiters_are_found_through_lines_parents_batches_and_calls(projection, tables):
+    found = await projection.waiters(["q/head"], only_callers=False)
+    assert {job_id: sorted(waiters) for job_id, waiters in found.items()} == {
+        "q/head": ["q/second", "q/third"],
+        "q/second": ["q/member"],
+        "q/member": ["q/batch"],
+        "q/batch": ["q/after"],
+    }
+    assert await projection.waiters(["q/head"], only_callers=True) == {}
+    await tables.rows("""UPDATE jobs SET caller = '{"job_id": "q/head"}' WHERE job_id = 'q/after'""")
+    assert await projection.waiters(["q/after"], only_callers=True) == {"q/after": ["q/head"]}
+    assert (await projection.waiters(["q/head"], only_callers=False))["q/after"] == ["q/head"]  # a cycle
+    waiting = JobFilter(states=(JobState.AWAITING_PARENT,), any_tag=("mine",), queue="q")
+    matching = await projection.among(waiting, ["q/head", "q/member", "q/after", "q/unknown"])
+    assert [(job.job_id, job.tags) for job in matching] == [("q/after", ("mine",))]
+
+
+async def test_earlier_states_leave_out_the_jobs_that_an_operator_has_changed(projection, story):
+    then = dict.fromkeys(["q/head", "q/second", "q/third", "q/new"], story.events[-1].sequence)
+    story.claim("q")
+    story.report("q/head", "Failure", error="no answer")
+    story.do("pause_job", job_id="q/third")
+    story.enqueue("q/new")
+    await projection.apply(batch_of(story.take()))
+    second = {"q/second": JobState.AWAITING_PARENT}
+    assert await projection.earlier_states(then, unless_failed=False) == {"q/head": "Scheduled", **second}
+    assert await projection.earlier_states(then, unless_failed=True) == second
+
+
+@pytest.mark.parametrize("hidden", ["by grants", "by row security"])
+@pytest.mark.usefixtures("story")
+async def test_a_role_that_cannot_see_the_audit_follows_no_job(tables, hidden, caplog):
+    role, connection = f"role_{uuid4().hex}", tables.connection
+    granted = "jobs, job_tags" if hidden == "by grants" else "ALL TABLES IN SCHEMA tidelog"
+    await connection.execute(
+        f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA tidelog TO {role}; GRANT SELECT ON {granted} TO {role};"
+        f" ALTER TABLE audit ENABLE ROW LEVEL SECURITY; SET ROLE {role}"
+    )
+    try:
+        assert await cancels.earlier_states(connection, {"q/head": 99}, unless_failed=False) == {}
+        found = await cancels.waiters(connection, ["q/head"], only_callers=False)
+        assert (found == {}) == ("may start jobs" in caplog.text) == (hidden == "by grants")
+    finally:
+        await connection.execute(
+            "RESET ROLE; ALTER TABLE audit DISABLE ROW LEVEL SECURITY;"
+            f" DROP OWNED BY {role}; DROP ROLE {role}"
+        )
