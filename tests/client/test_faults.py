@@ -8,7 +8,16 @@ from collections import Counter
 from collections.abc import Awaitable
 
 import pytest
-from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
+from tests.client.core_engine import (
+    PARTITIONS,
+    REPLY_PARTITIONS,
+    TOPICS,
+    CoreEngine,
+    ProbedLog,
+    running_engine,
+    until,
+)
+from tests.log.memory import MemoryLog
 
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.building.schedule import Schedule
@@ -16,8 +25,10 @@ from tidelog.client.client import Client
 from tidelog.client.errors import BatchIncomplete, ClientClosed, NotSent, ReplyTimeout, SendUnconfirmed
 from tidelog.client.sending.sender import MAX_APPEND_RECORDS, Sender
 from tidelog.log.port import LogError, LogUnavailable, NewRecord, OutcomeUnknown, UnknownTopic
-from tidelog_events.codec import values_in
+from tidelog_events.codec import encode_reply, values_in
+from tidelog_events.commands import PollSteps
 from tidelog_events.identity import partition_of
+from tidelog_events.replies import Hello
 
 RECORD = NewRecord(TOPICS.commands, 0, b"q", b"{}")
 
@@ -36,6 +47,26 @@ async def test_enqueues_and_triggers_are_sent_again_after_a_lost_reply(
     enqueue, enqueue_again, trigger, trigger_again = engine.commands
     assert (enqueue, trigger) == (enqueue_again, trigger_again)
     assert client.pending == 0
+
+
+async def test_each_takeover_repeats_only_the_steps_of_its_partition(
+    client: Client, log: ProbedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidelog.client.sending.exchange.DOUBT_SECONDS", 0.0)
+    producer = await MemoryLog(log.store).producer()
+    hello = encode_reply(Hello(partition=partition_of("q", PARTITIONS)))
+    polls = [PollSteps(job_id=f"{queue}/a", worker_id="w", attempt=1) for queue in "qr"]
+    calls = [client.enqueue("x", queue="q", timeout=600), *(client.execute(c, timeout=600) for c in polls)]
+    replies = asyncio.gather(*calls)  # there is no engine yet
+    await until(lambda: sum(log.appends) == 3)
+    for count in (4, 5):
+        records = [NewRecord(TOPICS.replies, each, None, hello) for each in range(REPLY_PARTITIONS)]
+        await producer.append(records, timeout=5)
+        await until(lambda count=count: sum(log.appends) >= count)
+    async with running_engine(log.store) as engine:
+        await replies
+    assert Counter(each.job_id for each in engine.commands if type(each) is PollSteps) == {"q/a": 3, "r/a": 1}
+    assert len(engine.commands) == 5
 
 
 async def test_enqueue_can_be_repeated_after_a_timeout(client: Client, engine: CoreEngine) -> None:

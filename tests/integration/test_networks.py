@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 from base64 import b64encode
+from contextlib import AsyncExitStack
 from subprocess import PIPE
 from uuid import uuid4
 
@@ -130,28 +131,45 @@ async def test_an_enqueue_of_several_chunks_finishes_at_2_mbit(near, proxy):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("address", ["postgres"], indirect=True)
-async def test_many_large_steps_at_once_are_recorded_at_2_mbit(near, proxy):
-    topics, app = await new_topics(near, 1), App()
+@pytest.mark.parametrize("command", ["record_step", "report"])
+async def test_many_large_values_at_once_and_a_takeover_cause_few_repeats_at_2_mbit(near, proxy, command):
+    topics, app, ran = await new_topics(near, 1), App(), []
+
+    def fetch() -> str:
+        ran.append(None)
+        return b64encode(os.urandom(37_500)).decode()
 
     @app.job("work")
-    async def work(ctx: StrictContext) -> None:
-        await ctx.step("fetch", lambda: b64encode(os.urandom(37_500)).decode())
+    async def work(ctx: StrictContext) -> str | None:
+        if command == "report":
+            return fetch()
+        await ctx.step("fetch", fetch)
+        return None
 
     proxy.rate = TWO_MBIT
     async with (
-        at_work(Engine(near, topics)),
+        AsyncExitStack() as engine,
         Client.open(near, topics) as client,
         await open_log(proxy.dsn) as far,
         Client.open(far, topics) as own,
     ):
+        await engine.enter_async_context(at_work(Engine(near, topics)))
         await client.enqueue_many([work.job() for _ in range(200)])
         reader, succeeded = await near.reader({TopicPartition(topics.transitions, 0): 0}), 0
         options = {"registry": app.registry, "topics": topics, "settings": WorkerSettings(concurrency=100)}
         worker = Worker(open_log=lambda: open_log(proxy.dsn), client=own, **options)
         async with at_work(worker), asyncio.timeout(150):
-            while succeeded < 200:
-                records = await reader.read(max_records=1_000, timeout=1)
-                succeeded += sum(b'"type":"succeeded"' in record.value for record in records)
+            for count in (1, 200):
+                while succeeded < count:
+                    records = await reader.read(max_records=1_000, timeout=1)
+                    succeeded += sum(b'"type":"succeeded"' in record.value for record in records)
+                await engine.aclose()
+                await engine.enter_async_context(at_work(Engine(near, topics)))
+    commands, size = await near.reader({TopicPartition(topics.commands, 0): 0}), 0
+    while records := await commands.read(max_records=1_000, timeout=1):
+        size += sum(len(record.value) for record in records)
+    assert len(ran) == 200
+    assert size < 1.5 * 200 * 50_000
 
 
 @pytest.mark.long

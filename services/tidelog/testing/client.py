@@ -83,10 +83,6 @@ class VirtualChannel:
     def is_closed(self) -> bool:
         return False
 
-    @property
-    def is_slow(self) -> bool:
-        return False
-
     async def request(self, request: Request) -> Mapping[CommandId, Reply]:
         replies = self._replies = {}
         await self.send(request)

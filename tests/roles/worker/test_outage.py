@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Sequence
 
 import pytest
-from tests.roles.worker.installation import Installation
+from tests.roles.worker.installation import SECONDS, Installation
 
-from tidelog import StrictContext
+from tidelog import Retry, StrictContext
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.sending.sender import Sender
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
@@ -76,31 +77,73 @@ async def test_a_stopping_worker_repeats_a_report_that_the_log_has_not_confirmed
     await installation.until(job_id, Succeeded)
 
 
-async def test_many_large_steps_that_an_outage_has_lost_are_repeated_as_soon_as_a_small_one(
-    installation: Installation, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lost, send = [], Sender.send
+def lose_steps(monkeypatch: pytest.MonkeyPatch, count: int) -> asyncio.Event:
+    """The log confirms the first appends of steps, and loses them. The event is set after the last one."""
+    send, lost, are_lost = Sender.send, [], asyncio.Event()
 
     async def send_or_lose(sender, what, records, **options):
-        if "record_step" in what and len(lost) < 50:
-            return lost.append(records)
-        return await send(sender, what, records, **options)
+        if "record_step" not in what or are_lost.is_set():
+            return await send(sender, what, records, **options)
+        lost.append(records)
+        return are_lost.set() if len(lost) == count else None
+
+    monkeypatch.setattr(Sender, "send", send_or_lose)
+    return are_lost
+
+
+@pytest.mark.parametrize("has_hello", [False, True])
+@pytest.mark.parametrize("branches", [1, 3])
+async def test_many_large_steps_that_an_outage_has_lost_are_repeated_at_a_takeover_or_the_timeout(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch, has_hello: bool, branches: int
+) -> None:
+    ran = []
+
+    async def fetch() -> str:
+        ran.append(None)
+        return "x" * 60_000
 
     async def work(ctx: StrictContext) -> None:
-        await ctx.step("fetch", lambda: "x" * 60_000)
+        await ctx.gather(*(ctx.step(f"fetch-{number}", fetch) for number in range(branches)))
 
-    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._REPLY_SECONDS", 1.0)
-    monkeypatch.setattr(Sender, "send", send_or_lose)
+    monkeypatch.setattr("tidelog.client.sending.exchange.DOUBT_SECONDS", 0.1)
+    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._REPLY_SECONDS", 600 if has_hello else 1.0)
+    are_lost = lose_steps(monkeypatch, 20)
     installation.job(work)
-    ids = await installation.client.enqueue_many([NewJob("work") for _ in range(50)])
-    async with installation.running_worker(concurrency=50), asyncio.timeout(10):
+    ids = await installation.client.enqueue_many([NewJob("work") for _ in range(20)])
+    async with installation.running_worker(concurrency=20):
+        await are_lost.wait()
+        if has_hello:
+            await installation.replace_engine()
         for job_id in ids:
             await installation.until(job_id, Succeeded)
-    assert len(lost) == 50
+    assert len(ran) == 20 * branches
 
 
+@pytest.mark.parametrize("is_after_timeout", [False, True])
+async def test_a_thread_that_must_stop_does_not_wait_out_the_timeout_of_a_lost_step(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch, is_after_timeout: bool
+) -> None:
+    has_ended = threading.Event()
+
+    def work(ctx: StrictContext) -> None:
+        try:
+            ctx.step_blocking("fetch", lambda: is_after_timeout and ctx.cancelled.wait_blocking(SECONDS))
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._REPLY_SECONDS", 600)
+    monkeypatch.setattr("tidelog.roles.worker.runner.step_host._STOP_SECONDS", 0.1)
+    are_lost = lose_steps(monkeypatch, 1)
+    installation.job(work, timeout=0.5, retry=Retry(max_attempts=1))
+    await installation.client.enqueue("work")
+    async with installation.running_worker():
+        assert await asyncio.to_thread(has_ended.wait, SECONDS)
+    assert are_lost.is_set()
+
+
+@pytest.mark.parametrize("branches", [1, 3])
 async def test_a_step_is_recorded_although_each_reply_takes_longer_than_the_usual_wait(
-    installation: Installation, monkeypatch: pytest.MonkeyPatch
+    installation: Installation, monkeypatch: pytest.MonkeyPatch, branches: int
 ) -> None:
     send = Sender.send
 
@@ -109,7 +152,7 @@ async def test_a_step_is_recorded_although_each_reply_takes_longer_than_the_usua
         await send(sender, what, records, timeout=5)
 
     async def work(ctx: StrictContext) -> None:
-        await ctx.step("fetch", lambda: "x")
+        await ctx.gather(*(ctx.step(f"fetch-{number}", asyncio.sleep, 0) for number in range(branches)))
 
     async def delay(sender, what, records, **_):
         delayed.create_task(send_later(sender, what, records))

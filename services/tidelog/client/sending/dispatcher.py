@@ -124,7 +124,10 @@ class Dispatcher:
         A failed append may leave any of its records in the log. So each request fits into one record.
         """
         reply_to, replies = self.channel.client_id, []
-        left = [replace(each, command_id=CommandId(new_id()), reply_to=reply_to) for each in commands]
+        left = [
+            replace(each, command_id=each.command_id or CommandId(new_id()), reply_to=reply_to)
+            for each in commands
+        ]
         for array in list(arrays_of(map(encode_command, left))):
             count = len(values_in(array))
             replies += await self.execute_all(left[0].TYPE, left[:count], timeout)
@@ -247,6 +250,8 @@ class Dispatcher:
                 or any(getattr(each, "order_key", None) for each in commands)
             )
             request = Request(what, by_id, encode, timeout, repeat=repeat, in_order=in_order)
+            if commands and isinstance(commands[0], StepCommand):
+                request.partition = self.partition(_queue_of(commands[0]))
             return await self.channel.request(request)
         if (jobs := sum(not isinstance(command, CloseBatch) for command in commands)) > MAX_ATOMIC_JOBS:
             raise BatchTooLarge(jobs)

@@ -22,10 +22,11 @@ from tidelog.log.topics import Topics
 from tidelog.log.traffic import Traffic
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Backoff, wall_clock
 from tidelog.util.formatting import ahead_or_behind
+from tidelog.util.repeats import DOUBT_SECONDS
 from tidelog_events.commands import WatchJob
 from tidelog_events.identity import ClientId, CommandId, Partition, Sequence
 from tidelog_events.instants import LAST_INSTANT, Instant
-from tidelog_events.replies import AnyReply, Reply
+from tidelog_events.replies import AnyReply, Hello, Reply
 
 _logger = logging.getLogger("tidelog.client.exchange")
 
@@ -39,8 +40,6 @@ _IDLE_READS: Final = 3
 fetched replies to other clients, and resuming costs about as much as one such read."""
 _RESUME_TIMEOUT: Final = 1.0
 _CLOSE_TIMEOUT: Final = 5.0
-_LATE_SECONDS: Final = 15.0
-"""How long engines count as slow after a late reply. It outlasts the first try of a step."""
 _MAX_WATCHES: Final = 1_000
 """Further callers share a poll of Postgres, which is cheaper than a command for each."""
 _WATCH_PAUSES: Final = (2.0, 30.0)
@@ -79,6 +78,7 @@ class Request:
             half of the remaining time has passed without a reply. Only for idempotent commands.
         in_order: whether no command may overtake an earlier one. Then each chunk is durable before the next
             one is sent. Otherwise a crash of Postgres could lose it, and its repeat would come last.
+        partition: that of a worker's commands, which are also repeated after each takeover of it.
     """
 
     what: str
@@ -88,6 +88,7 @@ class Request:
     atomic: bool = False
     repeat: bool = True
     in_order: bool = False
+    partition: Partition | None = None
 
     def records(self, command_ids: Iterable[CommandId]) -> Iterator[tuple[CommandId, NewRecord]]:
         """Encode some of the commands lazily."""
@@ -110,11 +111,6 @@ class Channel(Protocol):
         """Whether it accepts no more commands."""
         ...
 
-    @property
-    def is_slow(self) -> bool:
-        """Whether the network or an engine is slow. In an outage neither is, since nothing arrives."""
-        ...
-
     async def request(self, request: Request) -> Mapping[CommandId, Reply]:
         """Send commands and return the replies that arrive in time."""
         ...
@@ -134,19 +130,20 @@ class _Call:
     Attributes:
         missing: the commands without a reply, in the order of sending.
         replies: the replies so far.
+        is_in_doubt: whether an engine has taken over `partition` since the commands were sent.
     """
 
-    def __init__(
-        self, what: str, command_ids: Iterable[CommandId], timeout: float, *, in_order: bool
-    ) -> None:
-        self._in_order = in_order
-        self.what = what
+    def __init__(self, request: Request) -> None:
+        self._in_order = request.in_order
+        self.what = request.what
+        self.partition = request.partition
+        self.is_in_doubt = False
         self.began_at = wall_clock()
-        self.missing = dict.fromkeys(command_ids)
+        self.missing = dict.fromkeys(request.command_ids)
         self.replies: dict[CommandId, Reply] = {}
         self._is_sent = False  # whether the log may have some of the commands
-        self._timeout = timeout
-        self._end = deadline_after(timeout)
+        self._timeout = request.timeout
+        self._end = deadline_after(request.timeout)
         self._failure: str | None = None
         self._changed = asyncio.Event()
 
@@ -160,6 +157,11 @@ class _Call:
         del self.missing[command_id]
         self.replies[command_id] = reply
         self._end = time.monotonic() + self._timeout
+        self._changed.set()
+
+    def doubt(self) -> None:
+        """Repeat the commands unless their replies arrive soon."""
+        self.is_in_doubt = True
         self._changed.set()
 
     def fail(self, reason: str) -> None:
@@ -176,6 +178,7 @@ class _Call:
         """
         for chunk in in_chunks(records, link.log.traffic):
             is_confirmed = await self.send(chunk, link.sender, repeat=repeat)
+            self.is_in_doubt &= not is_confirmed  # a crash before the append has not lost it
             if not self.seconds_left or (self._in_order and not is_confirmed):
                 return
 
@@ -208,7 +211,7 @@ class _Call:
         return True
 
     async def wait_for_progress(self, *, within: float) -> bool:
-        """Wait for replies. Returns whether one arrived. Raises `ClientClosed` if no more will arrive."""
+        """Returns whether a reply or a doubt came in time. Raises `ClientClosed` if no more will."""
         try:
             async with asyncio.timeout(within):
                 await self._changed.wait()
@@ -256,7 +259,6 @@ class Exchange:
         self._is_reading = asyncio.Event()
         self._closed: str | None = None
         self._unanswered_since = LAST_INSTANT
-        self._late_until = -inf
         self._has_warned_of_clock = False
 
     @property
@@ -268,11 +270,6 @@ class Exchange:
     def is_closed(self) -> bool:
         """Whether it accepts no more commands."""
         return self._closed is not None
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether a late reply or a slow transfer has recently been seen."""
-        return time.monotonic() < self._late_until or bool(self._link and self._link.log.traffic.is_slow)
 
     async def log(self) -> Log:
         """The log. Connects if necessary.
@@ -299,7 +296,7 @@ class Exchange:
             raise ClientClosed(f"{self._closed}: {what} was not sent.")
         for command_id in filter(self._calls.__contains__, command_ids):
             raise ValueError(f"command_id {command_id!r} is in use by another call that is still waiting")
-        call = _Call(what, command_ids, request.timeout, in_order=request.in_order)
+        call = _Call(request)
         self._calls.update(dict.fromkeys(command_ids, call))
         try:
             if not self._is_reading.is_set():
@@ -314,12 +311,15 @@ class Exchange:
                 await call.send_in_chunks(records, link, repeat=repeat)
             while call.missing:
                 left = call.seconds_left
-                if await call.wait_for_progress(within=left / 2 if repeat else left):
+                within = left / 2 if repeat else left
+                if call.is_in_doubt:
+                    within = min(within, DOUBT_SECONDS)
+                if await call.wait_for_progress(within=within):
                     continue
-                if not repeat or not left:
+                if not (repeat or call.is_in_doubt) or not left:
                     break
                 _logger.info("No reply to %s yet. Sending it once more.", what)
-                repeat = False
+                repeat, call.is_in_doubt = repeat and call.is_in_doubt, False
                 await call.send_in_chunks(list(request.records(call.missing)), link, repeat=True)
             return call.replies
         finally:
@@ -413,6 +413,10 @@ class Exchange:
                 for reply in replies:
                     if isinstance(reply, Reply):
                         self._take(reply)
+                    elif isinstance(reply, Hello):
+                        for call in self._calls.values():
+                            if call.partition == reply.partition:
+                                call.doubt()
             self._is_wanted.clear()
             self._is_reading.clear()
             inbox.pause()
@@ -443,8 +447,6 @@ class Exchange:
         self.written[reply.partition] = max(known, reply.sequence)
         if reply.command_id is not None and (call := self._calls.pop(reply.command_id, None)) is not None:
             call.resolve(reply.command_id, reply)
-        else:  # its call has ended, or has repeated the command
-            self._late_until = time.monotonic() + _LATE_SECONDS
 
     def _reading_ended(self, reading: asyncio.Task[None]) -> None:
         """If replies can no longer be read, fail all calls now instead of letting them time out."""

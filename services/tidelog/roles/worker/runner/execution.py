@@ -129,6 +129,7 @@ class HandlerRun:
     began_at: float = 0.0
     stop: StopReason | None = None
     task: asyncio.Task[None] | None = None
+    on_stop: Callable[[], None] | None = None
 
 
 def thread_name(grant: Grant) -> str:

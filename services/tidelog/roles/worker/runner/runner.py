@@ -308,6 +308,8 @@ class Runner:
             may_linger=self._may_linger,
             takes_sets=self._registry.takes_sets,
         )
+        if run is not None:
+            run.on_stop = host.limit_waits
         return Steps(grant, host) if version is None else StrictSteps(grant, host, version)
 
     def _begin(self, run: HandlerRun) -> bool:
@@ -536,6 +538,8 @@ def _around_handler(run: HandlerRun) -> AbstractContextManager[None]:
 
 
 def _cancel(run: HandlerRun) -> None:
+    if run.on_stop is not None:
+        run.on_stop()
     if run.task is not None:
         run.task.cancel()
 

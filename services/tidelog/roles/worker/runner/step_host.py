@@ -7,10 +7,11 @@ import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
@@ -29,6 +30,7 @@ from tidelog.roles.worker.runner.group_stop import is_group_stop
 from tidelog.roles.worker.runner.tracing import trace_failed_try
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, WithoutMessages
+from tidelog.util.repeats import TIMEOUT_SECONDS
 from tidelog.util.threads import Work
 from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, StepCommand
@@ -43,9 +45,10 @@ if TYPE_CHECKING:  # it needs the extra `metrics`
 
 T = TypeVar("T")
 
-_REPLY_SECONDS: Final = 10.0
-_SLOW_REPLY_SECONDS: Final = 60.0
-"""Earlier repeats would make a slow network or engine fall further behind, until no reply is in time."""
+_REPLY_SECONDS: Final = 2 * TIMEOUT_SECONDS
+"""The client repeats a command after half of its timeout, and after a takeover."""
+_STOP_SECONDS: Final = 4.0
+"""How long a handler that must stop waits for a reply. A second later, it would count as hanging."""
 _RETRY_SECONDS: Final = 0.5
 _MAX_WARNED: Final = 10_000
 
@@ -89,6 +92,7 @@ class WorkerStepHost:
     on_path: OnPath | None
     may_linger: bool
     takes_sets: Callable[[str], bool]
+    _waits: set[asyncio.Timeout] = field(default_factory=set)
 
     def warn_once(self, key: Hashable, message: str) -> None:
         if (self.grant.wire_name, key) not in self.warned:
@@ -158,6 +162,16 @@ class WorkerStepHost:
     def is_stopping(self) -> bool:
         return self.stop_reason() is not None
 
+    def limit_waits(self) -> None:
+        """If the handler must stop, its waits for replies end soon. A thread could not be cancelled."""
+        if self._must_stop():
+            for wait in self._waits:
+                if wait.when() is None:
+                    wait.reschedule(asyncio.get_running_loop().time() + _STOP_SECONDS)
+
+    def _must_stop(self) -> bool:
+        return self.stop_reason() not in (None, StopReason.CANCELLED)
+
     def release(self) -> None:
         reason = self.stop_reason()  # a task may outlive its handler, and still ask
         self.task, self.stop_reason = None, lambda: reason
@@ -199,6 +213,7 @@ class WorkerStepHost:
     def _fence(self) -> dict[str, Any]:
         grant = self.grant
         return {
+            "command_id": new_id(),  # all repeats have it, so that a reply counts however late it is
             "job_id": grant.job_id,
             "worker_id": self.worker_id,
             "attempt": grant.attempt,
@@ -210,18 +225,26 @@ class WorkerStepHost:
     ) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
         while True:
-            seconds = _SLOW_REPLY_SECONDS if self.client.command_channel.is_slow else _REPLY_SECONDS
+            wait = asyncio.timeout(None)
             try:
-                match commands:
-                    case [command]:
-                        replies = [await self.client.execute(command, timeout=seconds)]
-                    case _:
-                        replies = await self.client.execute_in_order(commands, seconds)
-                if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
-                    return [self._checked(reply, what) for reply in replies]
-            except (LogUnavailable, ReplyTimeout):
+                async with wait:
+                    self._waits.add(wait)
+                    self.limit_waits()
+                    match commands:
+                        case [command]:
+                            replies = [await self.client.execute(command, timeout=_REPLY_SECONDS)]
+                        case _:
+                            replies = await self.client.execute_in_order(commands, _REPLY_SECONDS)
+                    if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
+                        return [self._checked(reply, what) for reply in replies]
+            except ReplyTimeout:
+                if not self._must_stop():
+                    continue  # a late reply would be missed during a pause
+            except (LogUnavailable, TimeoutError):
                 pass  # `suppress` would cost three function calls for each step
-            if self.stop_reason() not in (None, StopReason.CANCELLED):
+            finally:
+                self._waits.discard(wait)
+            if self._must_stop():
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
 
