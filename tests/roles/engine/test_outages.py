@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from tests.at_work import at_work
-from tests.log.conformance.cluster import SECONDS
+from tests.log.conformance.cluster import SECONDS, KafkaCluster
 from tests.providers.proxy import Proxy
 from tests.roles.engine.house import FAST, House, eventually
 
@@ -36,10 +36,12 @@ class Site:
         self.house, self.stack, self.folder = house, stack, folder
         self.engines, self.links = [], []
 
-    async def start(self, count):
+    async def start(self, count, *, is_direct=False):
         for number in range(count):
             link = await self.stack.enter_async_context(Link.running(self.house.log.address))
-            log = await self.stack.enter_async_context(await open_log(link.dsn))
+            log = await self.stack.enter_async_context(
+                await open_log(self.house.log.address if is_direct else link.dsn)
+            )
             engine = await self.house.engine(log, settings=replace(FAST, copy_interval=15))
             engine.store = self.folder / str(number)
             await self.stack.enter_async_context(at_work(engine))
@@ -123,3 +125,17 @@ async def test_an_engine_that_is_cut_off_takes_nothing_over_until_the_group_answ
     assert cut_off.counters.takeovers == before
     link.is_up.set()
     await eventually(lambda: list(map(len, site.shares())) == [3, 3])
+
+
+@pytest.mark.long
+async def test_no_partition_moves_when_the_broker_is_restarted(own_kafka, tmp_path):
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback((cluster := KafkaCluster(own_kafka.address)).close)
+        site = Site(await House.build(cluster, partitions=6), stack, tmp_path)
+        await site.start(3, is_direct=True)
+        before = site.shares()
+        await asyncio.to_thread(own_kafka.kill)
+        await eventually(lambda: not any(site.shares()))
+        await asyncio.to_thread(own_kafka.start)
+        await eventually(lambda: sum(map(len, site.shares())) == 6)
+        assert site.shares() == before
