@@ -22,7 +22,7 @@ from tests.simulation.scheduler import Loop, outcome_of, settle
 
 from tidelog.core.replay import START
 from tidelog.handler import failure
-from tidelog.roles.engine import disk, store, takeover, turns
+from tidelog.roles.engine import cpu_share, disk, store, takeover
 from tidelog.roles.worker import pump
 from tidelog.util.threads import LoopThread
 from tidelog_events.instants import SECOND
@@ -91,7 +91,7 @@ def simulated_machine(scheduler, disks, rng, constants):
         replaced(takeover, release_free_memory=lambda: None),
         replaced(store, **disks.replacements()),
         replaced(disk, **disks.replacements_of_folder()),
-        replaced(turns, thread_time=lambda: 0.0),
+        replaced(cpu_share, thread_time=lambda: 0.0),
     ]
     for path, value in constants.items():
         module, name = path.split(":")

@@ -570,8 +570,8 @@ async def test_copies_wait_while_the_event_loop_is_busy(house, tmp_path, monkeyp
 
     async with house.running():
         await end_jobs(house, *range(6))
-        monkeypatch.setattr("tidelog.roles.engine.turns.thread_time", thread_time)
-        monkeypatch.setattr("tidelog.roles.engine.turns._LOOK_SECONDS", 1e-9)
+        monkeypatch.setattr("tidelog.roles.engine.cpu_share.thread_time", thread_time)
+        monkeypatch.setattr("tidelog.roles.engine.cpu_share._LOOK_SECONDS", 1e-9)
         async with engine_on(house, tmp_path) as standby:
             await eventually(lambda: len(looks) > 100)
             assert standby.is_warming

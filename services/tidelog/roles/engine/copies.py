@@ -1,7 +1,7 @@
 """Keeps recent copies of the partitions that an engine may have to take over (docs/adr/0016).
 
 The consumer group says which partitions these are (`log/standbys.py`). Copies give way to the engine's own
-partitions: `turns.py` shares the CPU with them, and `reserve.py` the disk.
+partitions: `cpu_share.py` shares the CPU with them, and `reserve.py` the disk.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Final
 from tidelog.inspection.origin import current_origin
 from tidelog.log.port import Copies, Duties, Log
 from tidelog.log.topics import Topics
+from tidelog.roles.engine.cpu_share import CpuShare
 from tidelog.roles.engine.replica import RECENT_SECONDS, Replica, in_thread
 from tidelog.roles.engine.reserve import DiskReserve
 from tidelog.roles.engine.store import StoreFailed, checkpoint_at_end
-from tidelog.roles.engine.turns import Turns
 from tidelog.util.clock import Backoff, Reminder
 from tidelog_events.errors import TidelogError
 
@@ -79,9 +79,9 @@ class CopyKeeper:
         self._log, self._topics = log, topics
         self._interval, self._patience, self._on_change = interval, patience, on_change
         self._tidy_seconds = 4 * interval
-        self._turns = Turns()
+        self._cpu = CpuShare()
         self.reserve = DiskReserve(folder, topics.prefix, self._spared, self._tidy_seconds)
-        self._held = [_Held(Replica(log, topics, one, folder, self._turns)) for one in range(partitions)]
+        self._held = [_Held(Replica(log, topics, one, folder, self._cpu)) for one in range(partitions)]
         self._owned: Collection[int] = ()
         self._serving: Collection[int] = ()
         self._duties = Duties()
@@ -148,7 +148,7 @@ class CopyKeeper:
             yield None  # it was added to the topics, which the takeover reports
             return
         held = self._held[partition]
-        self._turns.note_takeover()
+        self._cpu.note_takeover()
         try:
             if held.task is not None:
                 await asyncio.wait([held.task])
@@ -228,7 +228,7 @@ class CopyKeeper:
 
     @asynccontextmanager
     async def _turn(self, partition: int) -> AsyncIterator[None]:
-        async with self._turns.to_copy():
+        async with self._cpu.to_copy():
             await self._check_room(partition)
             yield
 

@@ -21,8 +21,8 @@ from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Log, LogError
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics, is_another
+from tidelog.roles.engine.cpu_share import CpuShare
 from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed
-from tidelog.roles.engine.turns import Turns
 
 RECENT_SECONDS: Final = 45.0
 """A store that is at most this far behind is ready for a takeover."""
@@ -52,16 +52,16 @@ class Replica:
         store: the store, from `open` until `close` or `hand_over`.
         is_cold: whether it has begun to read all entries, or many old ones, and has not finished.
         backlog: about how many waiting jobs the partition had when that was last known.
-        turns: those of the engine.
+        cpu: shared with the other partitions of the engine.
     """
 
     def __init__(
-        self, log: Log, topics: Topics, partition: int, folder: Path | None, turns: Turns | None = None
+        self, log: Log, topics: Topics, partition: int, folder: Path | None, cpu: CpuShare | None = None
     ) -> None:
         self.store: Store | None = None
         self.is_cold = False
         self.backlog = 0
-        self.turns = turns or Turns()
+        self.cpu = cpu or CpuShare()
         self.reader = StateReader(log, topics, partition)
         self._log = log
         self._folder = None if folder is None else folder / f"{topics.prefix}-{partition}"

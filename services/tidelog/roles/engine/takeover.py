@@ -177,7 +177,7 @@ async def take_over(
         if lost:
             logger.error(_LOST_EVENTS, *reader.transitions, lost)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
-        async with replica.turns.to_restore(replica.backlog + len(events)):
+        async with replica.cpu.to_restore(replica.backlog + len(events)):
             restored = await in_thread(_restore, store, events, partition, partitions, retention)
         positions = await _next_positions(log, topics, restored, origin, notes)
         watch = TopicWatch(log, ids_by_topic(origin, topics) | await log.topic_ids([topics.replies]))

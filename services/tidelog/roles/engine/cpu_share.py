@@ -24,7 +24,7 @@ _TAKEOVER_SECONDS: Final = 1.0
 _LOOK_SECONDS: Final = 0.02
 
 
-class Turns:
+class CpuShare:
     """Limits the busy threads of one engine."""
 
     def __init__(self) -> None:
