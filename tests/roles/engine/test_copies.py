@@ -74,9 +74,9 @@ async def result_of(house, name):
     return reply.get("state") or reply["result"]
 
 
-async def copy_into(house, folder):
-    """Update the copy of partition 0 in a folder, as a standby does."""
-    replica = Replica(house.log, house.topics, 0, folder)
+async def copy_into(house, folder, partition=0):
+    """Update the copy of a partition in a folder, as a standby does."""
+    replica = Replica(house.log, house.topics, partition, folder)
     try:
         await replica.update(await checkpoint_at_end(house.log, replica.reader.state), None)
     finally:
@@ -386,17 +386,15 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
             assert stores(house, tmp_path / "b") == {0, 1}
 
 
-async def test_a_copy_from_before_a_restart_gives_way_too(wide_house, tmp_path, monkeypatch):
-    house = wide_house
-    async with engine_on(house, tmp_path / "b") as first:
-        await eventually(lambda: len(first.serving) == 4)
+async def test_a_copy_from_before_a_restart_gives_way_too(cluster, tmp_path, monkeypatch):
+    house, folder = await House.build(cluster, partitions=2), tmp_path / "b"
     async with engine_on(house, tmp_path / "a") as other:
-        await eventually(lambda: len(other.serving) == 4)
+        await eventually(lambda: len(other.serving) == 2)
+        for partition in range(2):
+            await copy_into(house, folder, partition)
         monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
-        async with engine_on(house, tmp_path / "b") as again:
-            await eventually(
-                lambda: len(again.serving) == 2 and stores(house, tmp_path / "b") == again.serving
-            )
+        async with engine_on(house, folder) as again:
+            await eventually(lambda: len(again.serving) == 1 and stores(house, folder) == again.serving)
 
 
 async def test_a_copy_that_is_read_again_does_not_count_as_ready(house, tmp_path, monkeypatch):
