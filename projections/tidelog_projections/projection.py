@@ -247,10 +247,10 @@ class Projection:
         return await self.read(cancels.waiters, job_ids, only_callers=only_callers)
 
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
     ) -> dict[JobId, JobState]:
         """The state of each job at a sequence, unless an operator has changed the job since."""
-        return await self.read(cancels.earlier_states, sequences, unless_failed=unless_failed)
+        return await self.read(cancels.earlier_states, sequences, unless_tagged=unless_tagged)
 
     async def members(self, batch: JobRecord, *, after: Sequence = NO_SEQUENCE) -> list[JobRecord]:
         """The next members of a batch in the order of their enqueues, at most 500.

@@ -135,10 +135,8 @@ async def test_no_selected_job_starts_or_survives(monkeypatch, seed, way):
     choose = random.Random(seed)
     async with Harness(app, partitions=3, worker=WorkerSettings(queues=(*QUEUES, "other"))) as h:
         await tangle(h, choose)
-        # A snapshot cannot tell whether a failure has added a tag, so those cancels have no filter.
-        is_confirmed = way.startswith("snapshot")
-        jobs = h.client.jobs() if is_confirmed else h.client.jobs(tags=["mine"])
-        snapshot = (await jobs.cancel(dry_run=True)).snapshot if is_confirmed else None
+        jobs = h.client.jobs(tags=["mine"])
+        snapshot = (await jobs.cancel(dry_run=True)).snapshot if way.startswith("snapshot") else None
         spared = await h.enqueue(fails.job(), queue="other")
         await h.advance(7)
         work_between_commands(monkeypatch, h, choose, seconds=(0, 0, 1, 2))
@@ -182,17 +180,21 @@ async def test_a_snapshot_follows_retries_but_spares_what_somebody_has_changed()
         assert live(h) == {moved, paused, dead}
 
 
-async def test_a_snapshot_reports_the_jobs_that_may_have_joined_its_list_by_a_failure():
+async def test_a_snapshot_spares_only_the_jobs_that_a_failure_has_tagged_since():
     async with Harness(app) as h:
-        counted = await h.enqueue(fails.job(), tags=["bad"])
+        await h.enqueue(fails.job(), tags=["bad"])
+        await h.enqueue(fails.job(tag="bad"), tags=["bad"])
         joined = await h.enqueue(fails.job(tag="bad"))
         await h.enqueue(snoozes.job(), tags=["bad"])
         await h.run_due()
         bad = h.client.jobs(tags=["bad"])
         snapshot = (await bad.cancel(dry_run=True)).snapshot
         await h.advance(5)
-        assert await cancel_in_calls(bad, snapshot=snapshot) == [1, 1, 2]
-        assert live(h) == {counted, joined}
+        assert await cancel_in_calls(bad, snapshot=snapshot) == [3, 0, 1]
+        assert live(h) == {joined}
+        snapshot = (await bad.cancel(dry_run=True)).snapshot
+        await h.advance(5)
+        assert await cancel_in_calls(bad, snapshot=snapshot) == [1, 0, 0]
 
 
 async def test_jobs_that_join_the_list_during_a_cancel_are_only_counted():
@@ -229,14 +231,17 @@ async def test_a_job_that_always_changes_first_is_reported(monkeypatch):
         assert (result.matched, result.changed, result.skipped) == (1, 1, ((job_id, "Changed"),))
 
 
-async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog):
+@pytest.mark.parametrize("is_chain", [False, True])
+async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog, is_chain):
     async def catch_up(*_):
         if len(live(h)) < 6:
             raise ProjectionBehind(0, 1)
         return 1
 
     async with Harness(app) as h:
-        await h.enqueue_many([waits.job() for _ in range(6)])
+        ids = []
+        for delay in range(6, 0, -1):  # the list begins with the parents
+            ids.append(await h.enqueue(waits.job(), delay=delay, parents=ids[-1:] if is_chain else []))
         monkeypatch.setattr(Reads, "catch_up", catch_up)
         assert (await h.client.jobs().cancel()).done == 6
         assert "Postgres is behind" in caplog.text

@@ -44,16 +44,20 @@ async def test_waiters_are_found_through_lines_parents_batches_and_calls(project
     assert [(job.job_id, job.tags) for job in matching] == [("q/after", ("mine",))]
 
 
-async def test_earlier_states_leave_out_the_jobs_that_an_operator_has_changed(projection, story):
+@pytest.mark.parametrize("added", [[], ["mine"], ["mine", "new"]])
+async def test_earlier_states_leave_out_the_jobs_that_were_changed_or_tagged(projection, story, added):
     then = dict.fromkeys(["q/head", "q/second", "q/third", "q/new"], story.events[-1].sequence)
     story.claim("q")
-    story.report("q/head", "Failure", error="no answer")
+    story.report("q/head", "Failure", error="no answer", add_tags=added)
     story.do("pause_job", job_id="q/third")
     story.enqueue("q/new")
     await projection.apply(batch_of(story.take()))
     second = {"q/second": JobState.AWAITING_PARENT}
-    assert await projection.earlier_states(then, unless_failed=False) == {"q/head": "Scheduled", **second}
-    assert await projection.earlier_states(then, unless_failed=True) == second
+    both = {"q/head": "Scheduled", **second}
+    assert await projection.earlier_states(then, unless_tagged=False) == both
+    assert await projection.earlier_states(then, unless_tagged=True) == (second if "new" in added else both)
+    now = {"q/head": story.events[-1].sequence}
+    assert await projection.earlier_states(now, unless_tagged=True) == {"q/head": "Scheduled"}
 
 
 @pytest.mark.parametrize("hidden", ["by grants", "by row security"])
@@ -66,7 +70,7 @@ async def test_a_role_that_cannot_see_the_audit_follows_no_job(tables, hidden, c
         f" ALTER TABLE audit ENABLE ROW LEVEL SECURITY; SET ROLE {role}"
     )
     try:
-        assert await cancels.earlier_states(connection, {"q/head": 99}, unless_failed=False) == {}
+        assert await cancels.earlier_states(connection, {"q/head": 99}, unless_tagged=False) == {}
         found = await cancels.waiters(connection, ["q/head"], only_callers=False)
         assert (found == {}) == ("may start jobs" in caplog.text) == (hidden == "by grants")
     finally:

@@ -106,12 +106,12 @@ async def test_a_rebuild_restores_jobs_whose_events_have_expired(
     log.store.append(story.changelog(TOPICS))
     await projection.apply(batch_of(story.events))
 
-    # Only the events have the history of a job, when it was leased, and why it is retried.
+    # Only the events have the history of a job, when it was leased or tagged, and why it is retried.
     async def forget_attempts() -> None:
         await tables.rows("DELETE FROM job_transitions")
         await tables.rows(
             "UPDATE jobs SET leased_at = NULL, first_leased_at = NULL, first_lease_expiry = NULL,"
-            " first_worker_id = NULL"
+            " first_worker_id = NULL, tagged_sequence = NULL"
         )
         await tables.rows("UPDATE jobs SET last_error = NULL, failure_group = NULL WHERE terminal_at IS NULL")
 

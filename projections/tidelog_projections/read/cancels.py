@@ -71,11 +71,7 @@ SELECT m.job_id, t.state FROM unnest($1::text[], $2::bigint[]) AS m (job_id, seq
 ) t
 WHERE {READABLE_AUDIT} = {Readable.ALL}
     AND NOT EXISTS (SELECT FROM tidelog.audit WHERE target = m.job_id AND sequence > m.sequence OFFSET 0)
-    AND NOT ($3 AND EXISTS (
-        SELECT FROM tidelog.job_transitions
-        WHERE job_id = m.job_id AND sequence > m.sequence AND type IN ('retry_scheduled', 'dead_lettered')
-        OFFSET 0
-    ))
+    AND ($3 AND (SELECT tagged_sequence FROM tidelog.jobs WHERE job_id = m.job_id) > m.sequence) IS NOT TRUE
 """
 
 
@@ -111,15 +107,15 @@ async def waiters(
 
 
 async def earlier_states(
-    connection: Connection, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+    connection: Connection, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
 ) -> dict[JobId, JobState]:
     """The state of each job at a sequence of its partition, if its history goes back so far.
 
-    Jobs that an operator has changed since are left out. With `unless_failed`, so are those that have failed.
+    Jobs that an operator has changed since are left out. With `unless_tagged`, so are those with a new tag.
     """
     try:
         rows = await connection.fetch(
-            _EARLIER_STATES, list(sequences), list(sequences.values()), unless_failed
+            _EARLIER_STATES, list(sequences), list(sequences.values()), unless_tagged
         )
     except InsufficientPrivilegeError:
         return {}

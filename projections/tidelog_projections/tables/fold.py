@@ -39,6 +39,7 @@ from tidelog_events.transitions import (
     Cancelled,
     CancelRequested,
     ConcurrencyLimitSet,
+    DeadLettered,
     Enqueued,
     FairnessSet,
     JobEvent,
@@ -56,6 +57,7 @@ from tidelog_events.transitions import (
     RateLimitSet,
     Requeued,
     Rescheduled,
+    RetryScheduled,
     ScheduleEvent,
     Succeeded,
     Transition,
@@ -149,6 +151,7 @@ class JobChange(Struct, gc=False):
     leased_at: Instant | None = None
     failure: JobFailure | None = None
     is_follow_up: bool | None = None
+    tagged_sequence: Sequence | None = None
     stored_tags: int = 0
     is_new: bool = False
     is_changed: bool = False
@@ -171,11 +174,12 @@ class JobChange(Struct, gc=False):
             self.record = None
             self.first = FirstTransitions()
             self.is_new = self.is_changed = False
-            self.leased_at = self.failure = self.output = self.is_follow_up = None
+            self.leased_at = self.failure = self.output = self.is_follow_up = self.tagged_sequence = None
             self.stored_tags = 0
             self.parents = ()
 
 
+_FAILURES: Final = (RetryScheduled, DeadLettered)
 _FAILED_STATES: Final = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 
@@ -293,13 +297,7 @@ class Changes:
             # During a rebuild, the record may be that of a later job with the same id.
             is_of_row = event.sequence >= change.record.enqueue_sequence
         if is_of_row:
-            if type(event) is Leased:
-                change.leased_at = event.at
-                change.is_changed = True
-            elif type(event) is Enqueued and event.worker_id is not None and event.caller is None:
-                change.is_follow_up = change.is_changed = True
-            elif type(event) in StepNoteChanges.EVENTS:
-                self.step_notes.add(event)
+            self._add_details(change, event)
             change.is_changed |= failure is not change.failure
             change.failure = failure
         self.workers.add(event)
@@ -311,6 +309,18 @@ class Changes:
                 change.is_changed = True
             elif (kept := self._history.kept(event)) is not None:
                 change.history.append(kept)
+
+    def _add_details(self, change: JobChange, event: JobEvent) -> None:
+        """Keep what only the events say about a job, and not its record."""
+        if type(event) is Leased:
+            change.leased_at = event.at
+            change.is_changed = True
+        elif type(event) is Enqueued and event.worker_id is not None and event.caller is None:
+            change.is_follow_up = change.is_changed = True
+        elif type(event) in StepNoteChanges.EVENTS:
+            self.step_notes.add(event)
+        if fails_with_new_tag(event):
+            change.tagged_sequence, change.is_changed = event.sequence, True
 
     def _add_enqueue(self, change: JobChange, event: Enqueued) -> None:
         if change.record is not None:
@@ -389,6 +399,11 @@ def _detail(event: Transition, audit: AuditSpec) -> bytes | None:
     """The fields of an event for the audit, without optional ones that it lacks."""
     detail = {name: value for name, value in to_wire(event).items() if name in audit.detail}
     return encode(detail) if detail else None
+
+
+def fails_with_new_tag(event: JobEvent) -> bool:
+    """Whether an event is a failed attempt that has added a tag which the job lacked."""
+    return isinstance(event, _FAILURES) and any(tag not in event.job_tags for tag in event.add_tags)
 
 
 def is_audited(event: Transition) -> bool:

@@ -63,7 +63,7 @@ class ReadModel(Protocol):
         ...
 
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
     ) -> Mapping[JobId, JobState]:
         """The state of each job at a sequence, unless an operator has changed the job since."""
         ...

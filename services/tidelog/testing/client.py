@@ -30,7 +30,7 @@ from tidelog_events.replies import AnyReply, Reply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
-from tidelog_events.transitions import DeadLettered, JobEvent, JobTransition, Leased, RetryScheduled
+from tidelog_events.transitions import JobEvent, JobTransition, Leased
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.errors import InvalidQuery
@@ -39,7 +39,7 @@ from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPa
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import TransitionRow
 from tidelog_projections.tables.failures import STEP_GROUP, FailureChanges
-from tidelog_projections.tables.fold import is_audited
+from tidelog_projections.tables.fold import fails_with_new_tag, is_audited
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 
@@ -206,15 +206,14 @@ class VirtualReadModel:
         return found
 
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_failed: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
     ) -> dict[JobId, JobState]:
         states: dict[JobId, JobState] = {}
-        failures = (RetryScheduled, DeadLettered) if unless_failed else ()
         for event in self._engine.current_ledger().events:
             if isinstance(event, JobEvent) and event.job_id in sequences:
                 if event.sequence <= sequences[event.job_id]:
                     states[event.job_id] = event.state
-                elif is_audited(event) or isinstance(event, failures):
+                elif is_audited(event) or (unless_tagged and fails_with_new_tag(event)):
                     states.pop(event.job_id, None)
         return states
 

@@ -118,9 +118,11 @@ class Cancellation:
             await self._access.reads.model(),
             sys.maxsize if limit is None else limit,
         )
+        if place.is_ahead:  # otherwise each call could read the same cancelled jobs
+            await self._access.catch_up()
         while True:
             if place.is_ahead:
-                await self._access.catch_up()
+                await self._catch_up()
             is_sweep = place.stage not in range(len(self._states))
             stage = replace(self._filters, order=JobOrder.EARLIEST if is_sweep else JobOrder.LATEST)
             stage = stage if is_sweep else replace(stage, states=(self._states[place.stage],))
@@ -193,12 +195,12 @@ class Cancellation:
         if not is_confirmed and LIVE_STATES.issubset(filters.states):
             return old
         moved = {job.job_id: snapshot.position(job) for job in old if not snapshot.is_unchanged(job)}
-        # The history has a job's earlier state. It lacks these values, and the tags that a failure added.
+        # The history has a job's earlier state, but not these values.
         unknown = filters.since, filters.until, filters.worker_id, filters.failure_group, filters.retrying
         before: Mapping[JobId, JobState] = {}
         if moved and not (is_confirmed and any(unknown)):
             model = await self._access.reads.model()
-            before = await model.earlier_states(moved, unless_failed=is_confirmed and bool(filters.any_tag))
+            before = await model.earlier_states(moved, unless_tagged=is_confirmed and bool(filters.any_tag))
         return [job for job in old if job.job_id not in moved or before.get(job.job_id) in filters.states]
 
     async def _read_selected(self, job_ids: Collection[JobId]) -> list[JobSummary]:
