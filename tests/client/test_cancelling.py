@@ -49,6 +49,21 @@ async def calls(ctx: StrictContext, queue: str, key: str | None, depth: int) -> 
         started.append(ctx.job_id)
 
 
+@app.job("polls")
+async def polls(ctx: StrictContext, queue: str) -> None:
+    async def call():
+        try:
+            await ctx.call("child", fails.job(), queue=queue, delay=600)
+        except CallFailed:
+            started.append(ctx.job_id)
+
+    async def poll():
+        for number in range(100):
+            await ctx.sleep(f"poll-{number}", 5)
+
+    await ctx.gather(call(), poll())
+
+
 @app.job("runs")
 async def runs() -> None:
     await asyncio.sleep(86_400)
@@ -147,6 +162,17 @@ async def test_no_selected_job_starts_or_survives(monkeypatch, seed, way):
             await cancel_in_calls(jobs, limit=limit, snapshot=snapshot)
         await h.advance(10)
         assert (started, live(h)) == ([], {spared})
+
+
+@pytest.mark.parametrize("queue", QUEUES)
+async def test_a_caller_that_has_just_changed_is_still_cancelled_before_its_child(monkeypatch, queue):
+    async with Harness(app, partitions=3, worker=WorkerSettings(queues=QUEUES)) as h:
+        await h.enqueue(polls.job(queue), queue="a")
+        await h.advance(4.5)
+        assert len(live(h)) == 2
+        work_between_commands(monkeypatch, h, random.Random(0), seconds=(1,))
+        await h.client.jobs().cancel()
+        assert (started, live(h)) == ([], set())
 
 
 async def test_a_running_job_keeps_its_limit_until_the_others_are_cancelled(monkeypatch):

@@ -100,7 +100,7 @@ async def waiters(
         rows = await connection.fetch(_WAITERS, list(job_ids), only_callers)
     except InsufficientPrivilegeError as error:
         _logger.warning(
-            "This cancel may start jobs that wait for others. Grant the role this right: %s", error
+            "This cancel may start jobs that wait for others (%s). Grant the role SELECT there.", error
         )
         return {}
     return {row[0]: row[1] for row in rows}

@@ -23,7 +23,7 @@ from tidelog.client.errors import ProjectionBehind
 from tidelog.client.lists.bulk_actions import CANCEL, BulkResult, add_results
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.list_access import ListAccess
-from tidelog_events.identity import JobId, queue_of
+from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import LIVE_STATES, JobState
 from tidelog_projections.postgres.paging import MAX_PAGE, read_cursor, write_cursor
@@ -113,11 +113,8 @@ class Cancellation:
 
     async def run(self, total: BulkResult, limit: int | None = None) -> AsyncIterator[BulkResult]:
         """Cancel until `limit` jobs were looked at. Yields the result so far, and at last the final one."""
-        place, model, left = (
-            self._place,
-            await self._access.reads.model(),
-            sys.maxsize if limit is None else limit,
-        )
+        place, model = self._place, await self._access.reads.model()
+        left = sys.maxsize if limit is None else limit
         if place.is_ahead:  # otherwise each call could read the same cancelled jobs
             await self._access.catch_up()
         while True:
@@ -216,9 +213,9 @@ class Cancellation:
         if not jobs:
             return []
         by_id = {job.job_id: job for job in sorted(jobs, key=lambda job: STATE_ORDER.index(job.state))}
-        model, partition = await self._access.reads.model(), self._access.dispatcher.partition
+        model = await self._access.reads.model()
         waiters = await model.waiters(by_id, only_callers=JobState.AWAITING_PARENT not in stage.states)
-        order = in_waves(by_id, waiters, lambda job_id: partition(queue_of(job_id)))
+        order = in_waves(by_id, waiters)
         others = [job_id for wave in order for job_id in wave if job_id not in by_id]
         by_id |= {job.job_id: job for job in await self._read_selected(others)}
         return [[by_id[job_id] for job_id in wave if job_id in by_id] for wave in order]
@@ -258,13 +255,10 @@ class Cancellation:
         return replace(total, after=None, newer=place.newer, changed=total.changed + missing)
 
 
-def in_waves(
-    job_ids: Iterable[JobId], waiters: Mapping[JobId, Sequence[JobId]], lane: Callable[[JobId], object]
-) -> list[list[JobId]]:
-    """Some jobs and all that wait for them, each after its waiters. A cycle is cut anywhere.
+def in_waves(job_ids: Iterable[JobId], waiters: Mapping[JobId, Sequence[JobId]]) -> list[list[JobId]]:
+    """Some jobs and all that wait for them, each in a later wave than its waiters. A cycle is cut anywhere.
 
-    Only commands of one `lane` are decided in the order of sending. So a job whose waiter is in another lane
-    comes in a later wave, which is sent after the replies. It does not recurse, since chains may be long.
+    It does not recurse, since chains may be long.
     """
     numbers: dict[JobId, int] = {}
     entered: set[JobId] = set()
@@ -273,7 +267,7 @@ def in_waves(
         job_id = stack[-1]
         own = waiters.get(job_id, ())
         if job_id in entered:
-            after = (numbers[each] + (lane(each) != lane(job_id)) for each in own if each in numbers)
+            after = (numbers[each] + 1 for each in own if each in numbers)
             numbers.setdefault(stack.pop(), max(after, default=0))
         else:
             entered.add(job_id)

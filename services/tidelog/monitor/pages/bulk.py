@@ -41,7 +41,6 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Reply, Result
-from tidelog_events.states import JobState
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
 
@@ -204,24 +203,22 @@ for _kind, _bulk in ACTIONS.items():
     _declare(_kind, _bulk)
 
 
-async def _in_order(page: Page, bulk: BulkAction, commands: list[tuple[str, Command]]) -> list[list[Command]]:
-    """The commands about ticked jobs, in groups that are sent one after another."""
-    by_id = {JobId(job_id): command for job_id, command in commands}
-    if bulk is not CANCEL and not bulk.joins_lines:
-        return [[command for _, command in commands]]
-    projection = await page.connections.projection()
-    found = {job.job_id: job for job in await projection.among(JobFilter(), by_id)}
-    if bulk.joins_lines:  # the list shows the latest jobs first
-        places: dict[str, int] = {job_id: job.enqueue_sequence for job_id, job in found.items()}
-        return [[command for _, command in sorted(commands, key=lambda each: places.get(each[0], 0))]]
-    running = [job_id for job_id, job in found.items() if job.state is JobState.LEASED]
-    waiters = await projection.waiters(by_id, only_callers=False)
-    order = [
-        wave
-        for some in ([job_id for job_id in by_id if job_id not in running], running)
-        for wave in in_waves(some, waiters, lane=str)
-    ]
-    return [[by_id.pop(job_id) for job_id in wave if job_id in by_id] for wave in order]
+async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Command]) -> list[Reply]:
+    """Send the commands about ticked jobs, which the list shows with the latest first."""
+    waves = [list(commands)]
+    if bulk is CANCEL:
+        projection = await page.connections.projection()
+        waves = in_waves(commands, await projection.waiters(commands, only_callers=False))
+    elif bulk.joins_lines:
+        found = await (await page.connections.projection()).among(JobFilter(), commands)
+        places = {job.job_id: job.enqueue_sequence for job in found}
+        waves[0].sort(key=lambda job_id: places.get(job_id, 0))
+    client, replies = await page.connections.client(), []
+    for wave in waves:
+        replies += await asyncio.gather(
+            *(client.execute(commands[each]) for each in wave if each in commands)
+        )
+    return replies
 
 
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
@@ -231,7 +228,7 @@ async def run_for_ticked(page: Page) -> Response:
     bulk = ACTIONS.get(kind)
     if bulk is None:
         raise Problem(404, "There is no such action.")
-    commands: list[tuple[str, Command]] = []
+    commands: dict[JobId, Command] = {}
     impossible = 0
     for ticked in page.visit.form.getlist("job"):
         version, _, job_id = ticked.partition(" ")
@@ -239,16 +236,13 @@ async def run_for_ticked(page: Page) -> Response:
             raise Problem(422, "This form is damaged. Open the page again.")
         if bulk.command is not None:
             fields: dict[str, Json] = {"job_id": job_id, "if_version": int(version)}
-            commands.append((job_id, prepare(page.visit.access, bulk.command, fields)))
+            commands[JobId(job_id)] = prepare(page.visit.access, bulk.command, fields)
             continue
         try:
-            commands.append((job_id, await prepare_rerun(page.connections, page.visit.access, job_id)))
+            commands[JobId(job_id)] = await prepare_rerun(page.connections, page.visit.access, job_id)
         except InvalidCommand:
             impossible += 1
-    client = await page.connections.client()
-    replies: list[Reply] = []
-    for wave in await _in_order(page, bulk, commands):
-        replies += await asyncio.gather(*map(client.execute, wave))
+    replies = await _send_in_order(page, bulk, commands)
     results = Counter(reply.result for reply in replies)
     done = sum(results[result] for result in bulk.done)
     notice = f"{plural(done, 'job')} {_PAST[kind]}."
