@@ -127,13 +127,8 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             options = {"actor": actor, "dry_run": dry_run, "snapshot": snapshot, "timeout": timeout}
             options |= {"generation": generation} if generation else {}
             result = await _change_all(name, done, settings, encryption, filters, limit, options | when)
-            _print_changes(
-                result,
-                done,
-                as_json=as_json,
-                dry_run=dry_run,
-                since="the dry run" if snapshot else "the start",
-            )
+            since = "the dry run" if snapshot else "the start"
+            _print_changes(result, done, as_json=as_json, dry_run=dry_run, since=since)
             return
         if name == "rerun":
             await _rerun_one(
@@ -189,7 +184,7 @@ reschedule = _for_many(
     "rescheduled",
     """Change when a waiting job is due, or all that match the filters. Without --delay and --due: now.
 
-    With --limit, the jobs that are due first are taken.
+    This also ends a job's sleep or snooze. With --limit, the jobs that are due first are taken.
     """,
 )
 purge = _for_many(

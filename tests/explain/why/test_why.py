@@ -145,6 +145,12 @@ async def test_a_batch_waits_for_its_members(session: Session) -> None:
     await session.client.close_batch(batch)
     [reason] = (await session.why(batch)).reasons
     assert reason.sentence == f"Waiting for 1 member: {member} (Scheduled). Next: `tidelog why {member}`."
+    await session.report(await session.run(member), "Failure", error="broken", next_due=None)
+    await session.until(batch, JobState.CANCELLED)
+    await session.client.revive(batch)
+    await session.until(batch, JobState.AWAITING_PARENT)
+    [reason] = (await session.why(batch)).reasons
+    assert reason.sentence.endswith("are requeued or revived. Next: `tidelog jobs --batch mail/batch`.")
 
 
 async def test_a_member_that_waits_for_its_batch_is_found(session: Session) -> None:
