@@ -24,6 +24,7 @@ from tidelog import (
     Retry,
     Signal,
 )
+from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.testing import Harness
 
 app = App()
@@ -124,6 +125,23 @@ async def test_a_list_keeps_its_newest_change_although_an_older_one_waits_for_an
         await client.cancel(new)
         with pytest.raises(NotCancellable):
             await client.cancel(old)
+
+
+@pytest.mark.parametrize(("queues", "parts"), [("bbbb", [4, 4]), ("bbff", [4, 2, 2])])
+async def test_changes_are_sent_together_if_their_parents_are_in_one_queue(monkeypatch, queues, parts):
+    sent, enqueue = [], Dispatcher.enqueue
+
+    def counted(dispatcher, jobs, *arguments, **options):
+        sent.append(len(jobs))
+        return enqueue(dispatcher, jobs, *arguments, **options)
+
+    monkeypatch.setattr(Dispatcher, "enqueue", counted)
+    parents = [NewJob(work.job(), queue=queue) for queue in queues]
+    changes = [change(str(number), parents=[parent.job_id]) for number, parent in enumerate(parents)]
+    async with running_installation() as installation:
+        *_, newest = await installation.client.enqueue_many([*parents, *changes])
+        await installation.client.cancel(newest)  # raises if an older change has replaced it
+    assert sent == parts
 
 
 async def test_a_change_that_is_sent_later_is_not_overtaken_by_its_members() -> None:

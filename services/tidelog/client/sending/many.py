@@ -221,9 +221,7 @@ def _in_order_of_changes(by_id: Mapping[str, NewJob], by_parents: list[list[NewJ
             follows[command.member_of] = 0
         if command.unique_key is not None and command.on_conflict is not OnConflict.REJECT:
             if (older := newest.get((job.queue, command.unique_key))) is not None:
-                # A job takes its key only when other partitions have replied about its parents.
-                others = set(older.parents).difference(job.parents)
-                follows[older.job_id] = any(queue_of(JobId(parent)) != job.queue for parent in others)
+                follows[older.job_id] = not _awaited(older, by_id) <= _awaited(job, by_id)
             newest[job.queue, command.unique_key] = job
         follows.update((parent, 1) for parent in job.parents if parent in by_id)
     numbers: dict[str, int] = {}
@@ -236,6 +234,15 @@ def _in_order_of_changes(by_id: Mapping[str, NewJob], by_parents: list[list[NewJ
     for job_id, job in by_id.items():
         ordered[numbers[job_id]].append(job)
     return ordered
+
+
+def _awaited(job: NewJob, by_id: Mapping[str, NewJob]) -> set[str]:
+    """The parents about which other partitions may have to reply before a job takes its unique key.
+
+    A parent of the list counts as its queue: it exists by then, so that queue's engine replies in order.
+    """
+    queues = {parent: queue_of(JobId(parent)) for parent in job.parents}
+    return {queue if parent in by_id else parent for parent, queue in queues.items() if queue != job.queue}
 
 
 def result_of(job: NewJob, reply: Reply) -> str | TidelogError:
