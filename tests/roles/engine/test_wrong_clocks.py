@@ -175,11 +175,11 @@ async def test_idle_and_busy_partitions_keep_a_healthy_hosts_clock(
     assert (" early." if error < 0 else " late.") in caplog.text
 
 
-@pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
+@pytest.mark.parametrize("busy", [["far", "work"], ["far"], []], ids=["busy", "idle", "all-idle"])
 @pytest.mark.parametrize("error", [1_800, -1_800], ids=["ahead", "behind"])
 @pytest.mark.parametrize("wrong", ["host", "server"])
-async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, is_busy):
-    """The queue `work` is in the first partition. The second one, with `far`, is always busy."""
+async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, busy):
+    """The queue `work` is in the first partition, and `far` in the second."""
     house, true, errors = await House.build(cluster, partitions=2), WallClock(), {"host": 0, "server": 0}
 
     async def server_time():
@@ -191,7 +191,7 @@ async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, i
         await house.ask(enqueue("work/reminder", due_time=in_20_minutes, command_id="reminder"))
         await house.ask(enqueue("work/offer", deadline=in_20_minutes, command_id="offer"))
         true.advance(2 * HOUR)
-        for queue in ("far", "work") if is_busy else ("far",):
+        for queue in busy:
             await house.ask(enqueue(f"{queue}/before", command_id=f"{queue}-before"))
     errors[wrong] = error
     for restart in ("at once", "after a pause"):
@@ -202,6 +202,18 @@ async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, i
                 assert abs(at / SECOND - true()) < 45, (queue, restart)
         true.advance(300)
     assert {event["type"] for event in await house.transitions()} == {"enqueued"}
+
+
+async def test_an_idle_engine_with_a_wrong_clock_leaves_no_time_behind(house, host, server):
+    async with house.running(house.log):
+        await hours_ahead(house, "a")
+    server.advance(300)
+    host.advance(300 + 2_400)
+    async with house.running(house.log):
+        pass
+    host.advance(-2_400)
+    async with house.running(house.log):
+        assert await hours_ahead(house, "b") == 0
 
 
 async def test_a_pause_as_long_as_the_servers_known_lag_does_not_vouch_for_the_server(house, host, server):

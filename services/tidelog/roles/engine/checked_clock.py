@@ -78,6 +78,11 @@ class CheckedClock:
             self._advance(host, monotonic)
         return self._now
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the server has told its time at the last check, and the two clocks agreed."""
+        return self._has_server_time and self._disagreement is None
+
     def _advance(self, host: Instant, monotonic: int) -> None:
         self._now = host if self._server_offset is None else Instant(monotonic + self._server_offset)
         self._read_at, self._highest = monotonic, max(self._highest, self._now)

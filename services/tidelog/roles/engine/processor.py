@@ -22,7 +22,14 @@ from tidelog.roles.engine.intake import Intake, is_message
 from tidelog.roles.engine.pipeline import Pipeline
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.takeover import Term, release_free_memory, take_over
-from tidelog.util.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
+from tidelog.util.clock import (
+    MAX_CLOCK_DIFFERENCE,
+    Backoff,
+    Clock,
+    PartitionClock,
+    unless_stopped,
+    wall_clock,
+)
 from tidelog.util.formatting import span
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition
@@ -227,6 +234,7 @@ class Processor:
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
                     await self._save_changes(term)
+            await self._record_time(term.state, pipeline.batch)
             await pipeline.flush()
             while self._checkpoint(term.state, pipeline, LAST_INSTANT):
                 await pipeline.flush()  # the next engine then need not read these events
@@ -281,6 +289,13 @@ class Processor:
         else:
             pipeline.flush_if_idle()
         await asyncio.sleep(0)  # sends the transaction before the next read is prepared
+
+    async def _record_time(self, state: PartitionState, batch: CommitBatch) -> None:
+        """End a pause with a decision, whose time shows the next owner which of two clocks is wrong."""
+        await self._checked_clock.check()
+        if self._checked_clock.is_confirmed and 0 < state.now < self._clock() - MAX_CLOCK_DIFFERENCE:
+            batch.add(fire_timers(state, self._clock(), self._settings.max_timers))
+            batch.has_changes = True
 
     async def _follow_replies(self) -> None:
         """Use the present size of `replies`. If that topic is replaced later, the watch ends the term."""
