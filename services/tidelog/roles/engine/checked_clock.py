@@ -51,6 +51,10 @@ def _agree(host: Instant, earliest: int, latest: int) -> bool:
     return earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE
 
 
+def _continues(reading: int, decided: int) -> bool:
+    return -MAX_CLOCK_DIFFERENCE <= reading - decided < _RECENT
+
+
 class CheckedClock:
     """The host's clock, or the server's if they disagree and the server's is closer to the time so far.
 
@@ -125,8 +129,8 @@ class CheckedClock:
         if earliest - _MAX_TAKEOVER_ERROR < host < latest + _MAX_TAKEOVER_ERROR:
             if lead is None:
                 decided = await self._newest_decision()
-                recent = range(decided - MAX_CLOCK_DIFFERENCE, decided + _RECENT)
-                self._now = Instant(latest) if latest in recent and host not in recent else host
+                is_server = _continues(latest, decided) and not _continues(host, decided)
+                self._now = Instant(latest) if is_server else host
             else:
                 self._now = Instant(earliest + int(lead))
         elif host > latest and lead and int(lead):
