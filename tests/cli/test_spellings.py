@@ -108,7 +108,7 @@ def test_a_tilde_that_the_shell_has_left_is_expanded(tmp_path):
     assert "UTF-8" in result.output
 
 
-@pytest.mark.parametrize("name", ["cancel", "requeue", "rerun", "purge"])
+@pytest.mark.parametrize("name", ["cancel", "requeue", "rerun", "purge", "revive", "reschedule"])
 def test_no_change_drops_a_filter(tmp_path, monkeypatch, capsys, name):
     monkeypatch.chdir(tmp_path)
     root = typer.main.get_command(app)
@@ -118,7 +118,8 @@ def test_no_change_drops_a_filter(tmp_path, monkeypatch, capsys, name):
             root.main([name, "--state", "Scheduled", *arguments])
         return ended.value.code, " ".join(capsys.readouterr().err.replace("│", "").split())
 
-    filters = [each.opts[0] for each in root.commands[name].params if each.rich_help_panel == "Filters"]
+    options = [each for each in root.commands[name].params if each.rich_help_panel == "Filters"]
+    filters = [each.opts[0] for each in options if not each.is_flag]  # a flag has no value to lose
     assert "--tag" in filters
     for option in filters:
         code, message = refusal(option, "")
