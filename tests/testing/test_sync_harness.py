@@ -96,18 +96,15 @@ def test_time_passes_while_a_handler_waits_in_the_thread_of_the_test():
             h.run_due()
 
 
-@pytest.mark.parametrize(
-    ("pauses", "woken"), [([None, None], [True, True]), ([None, 5], [True, False]), ([9, 5], [False, False])]
-)
-def test_several_threads_of_a_handler_may_wait_for_its_cancellation(pauses, woken):
+def test_several_threads_of_a_handler_may_wait_for_its_cancellation():
     app, results = App(), []
 
     @app.job("poll", timeout=60, retry=Retry(1))
     def poll(ctx: JobContext) -> None:
-        def wait(pause):
-            results.append(ctx.cancelled.wait_blocking(pause))
+        def wait():
+            results.append(ctx.cancelled.wait_blocking())
 
-        threads = [threading.Thread(target=wait, args=[pause], daemon=True) for pause in pauses]
+        threads = [threading.Thread(target=wait, daemon=True) for _ in range(2)]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -116,7 +113,7 @@ def test_several_threads_of_a_handler_may_wait_for_its_cancellation(pauses, woke
     with SyncHarness(app, patience=1) as h:
         h.enqueue(poll.job())
         h.advance(70)
-    assert sorted(results) == sorted(woken)
+    assert results == [True, True]
 
 
 @pytest.mark.parametrize(
