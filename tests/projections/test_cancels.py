@@ -8,6 +8,7 @@ import pytest
 from tests.projections.story import Story, batch_of
 
 from tidelog_events.states import JobState
+from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.read import cancels
 from tidelog_projections.read.jobs import JobFilter
 
@@ -78,3 +79,16 @@ async def test_a_role_that_cannot_see_the_audit_follows_no_job(tables, hidden, c
             "RESET ROLE; ALTER TABLE audit DISABLE ROW LEVEL SECURITY;"
             f" DROP OWNED BY {role}; DROP ROLE {role}"
         )
+
+
+@pytest.mark.usefixtures("projection")
+async def test_grants_on_single_columns_extend_to_the_sequence_of_new_tags(tables):
+    role, connection = f"role_{uuid4().hex}", tables.connection
+    await connection.execute(
+        f"BEGIN; ALTER TABLE jobs DROP COLUMN tagged_sequence; CREATE ROLE {role};"
+        f" GRANT SELECT (sequence), UPDATE (sequence) ON jobs TO {role}; {PROJECTION.migrations[41]}"
+    )
+    query = "SELECT has_column_privilege($1::name, 'jobs', 'tagged_sequence', $2)"
+    granted = [await connection.fetchval(query, role, right) for right in ("SELECT", "UPDATE", "INSERT")]
+    await connection.execute("ROLLBACK")
+    assert granted == [True, True, False]
