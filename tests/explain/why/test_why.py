@@ -150,7 +150,7 @@ async def test_a_batch_waits_for_its_members(session: Session) -> None:
     await session.client.revive(batch)
     await session.until(batch, JobState.AWAITING_PARENT)
     [reason] = (await session.why(batch)).reasons
-    assert reason.sentence.endswith("are requeued or revived. Next: `tidelog jobs --batch mail/batch`.")
+    assert reason.sentence.endswith("are requeued or revived.")
 
 
 async def test_a_member_that_waits_for_its_batch_is_found(session: Session) -> None:

@@ -95,10 +95,7 @@ def _awaiting_members(job: JobRecord, batch: BatchCounts, left: MembersLeft) -> 
             f"{suggest('batch', job.job_id, close=True)}."
         )
     elif not left.count and batch.ended < batch.members:
-        sentences.append(
-            "The batch was revived, and waits until its failed members are requeued or revived. "
-            f"Next: {suggest('jobs', batch=job.job_id)}."
-        )
+        sentences.append("The batch was revived, and waits until its failed members are requeued or revived.")
     return Reason(ReasonCode.AWAITING_MEMBERS, " ".join(sentences), details)
 
 
