@@ -34,6 +34,15 @@ def test_a_missing_owner_is_awaited_only_if_all_members_had_lost_contact(members
     assert sum(map(len, rebalance(members).values())) == assigned
 
 
+def test_a_member_that_starts_during_the_wait_does_not_end_it(members):
+    before = rebalance(members)
+    del members["b"], members["c"]
+    members["a"].is_back = True
+    members["new"] = StickyAssignor(Copies())
+    for _ in range(2):  # the new member announces its first copy
+        assert rebalance(members) == {"a": before["a"], "new": set()}
+
+
 def test_the_wait_ends_with_that_of_the_first_member(members):
     rebalance(members)
     del members["c"]

@@ -116,8 +116,8 @@ def copies_in(metadata: bytes) -> Copies | None:
 
 
 def _awaits_others(shares: Iterable[_Share]) -> bool:
-    """Whether no member has stayed in contact, so that missing owners are probably about to return too."""
-    return {share.is_back for share in shares if share.rebalance} == {True}
+    """Whether no owner has stayed in contact, so that the missing ones are probably about to return too."""
+    return {share.is_back for share in shares if share.is_back or share.partitions} == {True}
 
 
 def _assign_to_able(
