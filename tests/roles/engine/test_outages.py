@@ -69,6 +69,10 @@ class Site:
             link.is_up.clear()
         await self.until_members(lambda members: not members)
 
+    async def forget(self):
+        """Do what a crash or a failover of Postgres does to the groups."""
+        await self.house.log.session.fetch("TRUNCATE tidelog_log.members, tidelog_log.heartbeats")
+
 
 @pytest.fixture
 async def site(cluster, tmp_path):
@@ -82,7 +86,6 @@ async def site(cluster, tmp_path):
     indirect=["cluster"],
 )
 async def test_after_an_outage_each_engine_has_its_own_partitions_again(site, is_forgotten):
-    """Postgres forgets its groups in a crash or a failover."""
     await site.start(3)
     before, served = site.shares(), [set(), set(), set()]
 
@@ -93,7 +96,7 @@ async def test_after_an_outage_each_engine_has_its_own_partitions_again(site, is
 
     await site.outage()
     if is_forgotten:
-        await site.house.log.session.fetch("TRUNCATE tidelog_log.members, tidelog_log.heartbeats")
+        await site.forget()
     site.links[0].is_up.set()
     await site.until_members(lambda members: any(member.partitions for member in members))
     groups = await site.house.log.groups(site.house.topics.engine_group)
@@ -103,6 +106,20 @@ async def test_after_an_outage_each_engine_has_its_own_partitions_again(site, is
     await site.until_members(lambda members: [len(member.partitions) for member in members] == [2] * 3)
     await eventually(lambda: all(engine.is_at_work for engine in site.engines) & is_as_before())
     assert served == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
+async def test_the_engines_are_awaited_again_after_a_second_outage(site):
+    await site.start(3)
+    for link in site.links[1:]:
+        link.is_up.clear()
+    for outage in (site.forget, site.outage):
+        await outage()
+        site.links[0].is_up.set()
+        await site.until_members(lambda members: sum(len(member.partitions) for member in members) == 6)
+        (group,) = await site.house.log.groups(site.house.topics.engine_group)
+        assert [len(member.partitions) for member in group.members] == [2] * 3
 
 
 @pytest.mark.long

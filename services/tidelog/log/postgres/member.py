@@ -98,7 +98,7 @@ class PostgresMember(SignalledMember):
         self._announces = False
         """Whether it has copies, and `tidelog init` has given the schema a place for them."""
         self._known = _Roster(self._partitions, [], {})
-        self._beat_at = self._awaits_until = -inf
+        self._beat_at, self._awaits_until = time.monotonic(), -inf
 
     @classmethod
     async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
@@ -183,9 +183,9 @@ class PostgresMember(SignalledMember):
         # A warming member stays out of a group without duties, which would give it partitions at once.
         if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
             group = self._roster(await self._renew())
-        has_gap = time.monotonic() - self._beat_at > _GAP_SECONDS or self._assigned & group.unclaimed
-        # Without a heartbeat between two waits, a member that is always late would never replace another.
-        if has_gap and self._announces and self._beat_at > self._awaits_until:
+        # If mere lateness prolonged a wait, a member that is always late would never replace another.
+        gap = _GAP_SECONDS if self._beat_at > self._awaits_until else MEMBER_SECONDS
+        if self._announces and (time.monotonic() - self._beat_at > gap or self._assigned & group.unclaimed):
             self._awaits_until = time.monotonic() + MEMBER_SECONDS
         if self._must_leave(group.shares) or group.needs_change:
             group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
