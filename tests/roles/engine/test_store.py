@@ -8,6 +8,7 @@ import os
 import shutil
 import time
 from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -125,13 +126,13 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
 async def test_clearing_spares_a_store_that_another_engine_has_just_opened(
     tmp_path: Path, delete: bool
 ) -> None:
-    """Two engines of a host may take over a partition at the same time."""
+    """An engine of release 0.8.0 does not wait for its turn in the folder."""
     store = Store.open(tmp_path / "store-0")
     database, others = store._db, []  # noqa: SLF001  the race is inside `clear`
 
     def close_and_lose_lock() -> None:
         database.close()
-        others.append(Store.open(tmp_path / "store-0"))
+        others.append(Store(tmp_path / "store-0"))
         others[0].write({"@position": b"kept"})
 
     store._db = Mock(close=close_and_lose_lock)  # noqa: SLF001
@@ -143,6 +144,26 @@ async def test_clearing_spares_a_store_that_another_engine_has_just_opened(
     reopened = Store.open(tmp_path / "store-0")
     assert reopened.position() == b"kept"
     await reopened.close()
+
+
+async def test_an_engine_keeps_its_store_while_it_clears_it(tmp_path: Path) -> None:
+    store, other = Store.open(tmp_path / "store-0"), os.open(tmp_path, os.O_RDONLY)
+    database = store._db  # noqa: SLF001  the race is inside `clear`
+
+    def close_while_another_engine_waits() -> None:
+        database.close()
+        with suppress(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            taken.append(Store(tmp_path / "store-0"))
+
+    taken: list[Store] = []
+    store._db = Mock(close=close_while_another_engine_waits)  # noqa: SLF001
+    try:
+        store.clear()
+    finally:
+        os.close(other)
+    await store.close()
+    assert not taken
 
 
 def overwrite(store: Path) -> None:

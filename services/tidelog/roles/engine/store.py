@@ -197,8 +197,8 @@ class Store:
 
     def clear(self) -> None:
         """Delete everything. Raises `StoreFailed`."""
-        self._close_database()
         with disk.locked(self._folder.parent), self._failing():
+            self._close_database()
             _destroy(self._folder)
             create_folder(self._folder)
             self._db = _open_database(self._folder)
