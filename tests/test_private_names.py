@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import gc
 import inspect
 import logging.config
 import re
+import socket
 import subprocess
 import sys
 import threading
@@ -40,6 +42,7 @@ from tests.providers.certificates import issue, make_certificate
 from tidelog.handler.hints import required_secret
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, has_ready_callbacks
 from tidelog_projections.postgres.tls_errors import explain_tls
+from tidelog_projections.projection import Projection
 
 ROOT = Path(__file__).parents[1]
 SOURCES = {
@@ -178,6 +181,20 @@ def test_a_connection_of_asyncpg_has_its_transport():
 @covers("_addr", "_params")
 def test_a_connection_of_asyncpg_knows_its_address():
     assert {"_addr", "_params"} <= set(asyncpg.Connection.__slots__)
+
+
+@covers("TLSUpgradeProto", "on_data")
+async def test_connecting_to_postgres_can_be_cancelled_at_any_moment_without_a_logged_error(caplog):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"postgresql://me@127.0.0.1:{silent.getsockname()[1]}/shop"
+        for turns in range(40):
+            connecting = asyncio.create_task(Projection.connect(address))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            connecting.cancel()
+            await asyncio.wait([connecting])
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 @covers("capture_signals")

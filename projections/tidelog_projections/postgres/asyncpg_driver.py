@@ -6,7 +6,7 @@ import logging
 import os
 import socket
 import ssl
-from asyncio import Transport
+from asyncio import CancelledError, Transport
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
@@ -21,6 +21,8 @@ from tidelog_projections.postgres.jit import PooledConnection
 from tidelog_projections.postgres.tls_errors import explain_tls
 
 if TYPE_CHECKING:
+    from asyncpg.connect_utils import TLSUpgradeProto
+
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
 
 _logger: Final = logging.getLogger(__name__)
@@ -60,6 +62,7 @@ async def open_connection(
 ) -> Connection:
     """Connect to one host of an address. Raises one of `ERRORS`, whose text has no password."""
     options = _driver_options(address)
+    _silence_cancelled_handshakes()
     try:
         connection: Connection = await asyncpg.connect(
             f"postgresql://?{urlencode(options)}",
@@ -184,6 +187,24 @@ def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:
         ):
             seconds = min(endpoint.getsockopt(socket.IPPROTO_TCP, idle), _KEEPALIVE_SECONDS)
             endpoint.setsockopt(socket.IPPROTO_TCP, idle, seconds)
+
+
+@cache
+def _silence_cancelled_handshakes() -> None:
+    """If connecting is cancelled just before TLS begins, asyncpg fails a future that nobody awaits.
+
+    asyncio would log that as an error. A caller that does await the future still gets the exception.
+    """
+    with suppress(AttributeError):  # a later asyncpg may lack the class
+        handshake = asyncpg.connect_utils.TLSUpgradeProto
+        usual = handshake.connection_lost
+
+        def connection_lost(self: TLSUpgradeProto, exc: Exception | None) -> None:
+            usual(self, exc)
+            with suppress(AttributeError, CancelledError):
+                self.on_data.exception()
+
+        handshake.connection_lost = connection_lost  # type: ignore[method-assign]
 
 
 @cache
