@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
+from tests.log.memory import MemoryLog, MemoryStore
 
+from tidelog.admin.doctor.findings import CheckContext
+from tidelog.admin.doctor.readers import check_lag
+from tidelog.log.topics import Topics
 from tidelog.util.clock import gather
 
 
@@ -62,3 +67,14 @@ async def test_a_cancellation_ends_them_all() -> None:
     with pytest.raises(asyncio.CancelledError):
         await call
     assert all(work.is_over for work in works)
+
+
+async def test_a_check_of_doctor_that_is_cancelled_at_once_leaves_no_coroutine(recwarn):
+    checking = asyncio.create_task(check_lag(CheckContext(MemoryLog(MemoryStore()), Topics("t"), 1)))
+    await asyncio.sleep(0)  # it creates its tasks, which have not started yet
+    checking.cancel()
+    await asyncio.wait([checking])
+    assert checking.cancelled()
+    del checking
+    gc.collect()
+    assert [str(each.message) for each in recwarn] == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from tidelog.admin.doctor.engines import check_engine_lag, group_roles
@@ -62,7 +63,8 @@ class GroupLag:
 async def check_lag(context: CheckContext) -> list[Finding]:
     """The lag of the engines, and of each group on Tidelog's topics that is not a role or an observer."""
     names = [spec.name for spec in context.topics.specs()]
-    engine, groups = await both(unless_held(context, LAG, names, _engine_lag(context)), _group_lags(context))
+    engine_lag = partial(_engine_lag, context)
+    engine, groups = await both(unless_held(context, LAG, names, engine_lag), _group_lags(context))
     return [*engine, *groups]
 
 
@@ -127,7 +129,7 @@ async def check_projection(context: CheckContext) -> list[Finding]:
     """Compare the positions in Postgres with the log. Returns nothing without Postgres."""
     if context.postgres is None:
         return []
-    comparing = _compare_positions(context, context.postgres)
+    comparing = partial(_compare_positions, context, context.postgres)
     return await unless_held(context, PROJECTION, [context.topics.transitions], comparing)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
@@ -33,8 +33,11 @@ def with_open(
 
 
 async def unless_held(
-    context: CheckContext, check: str, topics: Sequence[str], checking: Coroutine[Any, Any, list[Finding]]
+    context: CheckContext,
+    check: str,
+    topics: Sequence[str],
+    run: Callable[[], Coroutine[Any, Any, list[Finding]]],
 ) -> list[Finding]:
     """Run a check, and look for transactions in its topics meanwhile."""
-    findings, found = await both(checking, context.log.open_transactions(topics, transactions.LONG_SECONDS))
+    findings, found = await both(run(), context.log.open_transactions(topics, transactions.LONG_SECONDS))
     return with_open(check, found, findings)
