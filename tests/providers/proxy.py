@@ -42,9 +42,10 @@ class Proxy:
         """How many connections were opened so far."""
         return len(self._serving)
 
-    async def _throttle(self, size: int, *, is_request: bool) -> None:
+    async def _throttle(self, data: bytes, *, is_request: bool) -> None:
         if self.rate < inf:
-            self._free_at[is_request] = max(self._free_at[is_request], time.monotonic()) + size / self.rate
+            start = max(self._free_at[is_request], time.monotonic())
+            self._free_at[is_request] = start + len(data) / self.rate
             await asyncio.sleep(self._free_at[is_request] - time.monotonic())
 
     def _advertise(self, response: bytes) -> bytes:
@@ -93,7 +94,7 @@ class Proxy:
                     is_lost, self.swallow = True, None
                 elif source is from_server and is_lost:
                     return
-                await self._throttle(len(data), is_request=source is from_client)
+                await self._throttle(data, is_request=source is from_client)
                 if source is from_server:
                     responses.put_nowait((time.monotonic() + cost * self.delay, depth, self._advertise(data)))
                     self.downloaded += len(data)
@@ -143,3 +144,15 @@ class Proxy:
             server.close()
             if proxy._serving:  # their clients have just closed them
                 await asyncio.wait(proxy._serving, timeout=1)
+
+
+class Link(Proxy):
+    """The network of one host. While it is down, bytes wait, and no connection is closed."""
+
+    def __init__(self, dsn: str, tls: ssl.SSLContext | None = None) -> None:
+        super().__init__(dsn, tls)
+        self.is_up = asyncio.Event()
+        self.is_up.set()
+
+    async def _throttle(self, *_: object, **__: object) -> None:
+        await self.is_up.wait()

@@ -9,24 +9,12 @@ from dataclasses import replace
 import pytest
 from tests.at_work import at_work
 from tests.log.conformance.cluster import SECONDS, KafkaCluster
-from tests.providers.proxy import Proxy
+from tests.providers.proxy import Link
 from tests.roles.engine.house import FAST, House, eventually
 
 from tidelog.log.address import open_log
 
 on_real_logs = pytest.mark.parametrize("cluster", ["postgres", "kafka"], indirect=True)
-
-
-class Link(Proxy):
-    """The network of one host. While it is down, bytes wait, and no connection is closed."""
-
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
-        self.is_up = asyncio.Event()
-        self.is_up.set()
-
-    async def _throttle(self, *_, **__):
-        await self.is_up.wait()
 
 
 class Site:
@@ -60,7 +48,7 @@ class Site:
                 groups = await self.house.log.groups(self.house.topics.engine_group)
                 members = [member for group in groups for member in group.members]
                 if all(group.is_stable or not group.members for group in groups) and condition(members):
-                    return
+                    return members
                 await asyncio.sleep(0.05)
 
     async def outage(self):
@@ -98,9 +86,8 @@ async def test_after_an_outage_each_engine_has_its_own_partitions_again(site, is
     if is_forgotten:
         await site.forget()
     site.links[0].is_up.set()
-    await site.until_members(lambda members: any(member.partitions for member in members))
-    groups = await site.house.log.groups(site.house.topics.engine_group)
-    assert {len(member.partitions) for member in groups[0].members} == {2}
+    first = await site.until_members(lambda members: any(member.partitions for member in members))
+    assert {len(member.partitions) for member in first} == {2}
     for link in site.links:
         link.is_up.set()
     await site.until_members(lambda members: [len(member.partitions) for member in members] == [2] * 3)

@@ -53,20 +53,23 @@ class StickyAssignor:
         self.copies = copies
         self.duties: Duties | None = None
         self.is_back = False
-        self._announced = self.declined, self.is_back, self.copies
+        self._was_back = False
+        """Whether `is_back` has counted in the last rebalance, so that its end needs another one."""
+        self._announced = self.declined, self.copies
 
     @property
     def has_news(self) -> bool:
         """Whether the group needs a rebalance. A member that is alone sends its copies when another joins."""
-        declined, is_back, copies = self._announced
-        has_waited = is_back and not self.is_back
+        declined, copies = self._announced
+        has_waited = self._was_back and not self.is_back
         return (declined != self.declined or has_waited) or (
             copies != self.copies and not (self.duties and self.duties.is_alone)
         )
 
     def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
         """What this member sends when it joins."""
-        declined, is_back, copies = self._announced = self.declined, self.is_back, self.copies
+        declined, copies = self._announced = self.declined, self.copies
+        is_back = self._was_back = self.is_back
         warming = [_NO_PARTITION] if copies is not None and copies.is_warming else []
         share = msgspec.structs.replace(
             self._share, declined=[*warming, *sorted(declined)], copies=copies, is_back=is_back
@@ -81,12 +84,15 @@ class StickyAssignor:
         oldest_first = sorted(members, key=lambda name: shares[name].rebalance)
         assigned: dict[str, dict[str, list[int]]] = {name: {} for name in members}
         duties: dict[str, Duties] = {}
+        # If an outage has held up this rebalance, the members have sent their shares before it.
+        awaits_others = (self.is_back and not self._was_back) or _awaits_others(shares.values())
+        self._was_back |= self.is_back
         for topic in {topic for member in members.values() for topic in member.subscription}:
             names = [name for name in oldest_first if topic in members[name].subscription]
             current = {partition: name for name in names for partition in shares[name].partitions}
             count = len(cluster.partitions_for_topic(topic) or ())
             owners, duties = _assign_to_able(count, {name: shares[name] for name in names}, current)
-            if _awaits_others(shares.values()) and len(current) < count:
+            if awaits_others and len(current) < count:
                 owners = current
             for partition, name in sorted(owners.items()):
                 assigned[name].setdefault(topic, []).append(partition)

@@ -224,7 +224,7 @@ class KafkaMember(SignalledMember):
         """Called by the listener with the new assignment."""
         self._client.pause(*assigned)
         partitions = frozenset(tp.partition for tp in assigned)
-        session_end = self._contact.renew(time.monotonic())
+        session_end = self._contact.session_end
         self._call(partial(self._set_assignment, partitions, self._assignor.duties, session_end))
         self._tell_group()  # aiokafka forgets a request that comes while it joins
 
