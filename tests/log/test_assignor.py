@@ -53,6 +53,17 @@ def test_the_wait_ends_with_that_of_the_first_member(members):
     assert sum(map(len, rebalance(members).values())) == 6
 
 
+def test_a_leader_whose_join_was_held_up_by_an_outage_waits_too(members):
+    before, leader = rebalance(members), members["a"]
+    metadata = {"a": leader.metadata(["topic"])}
+    leader.is_back = True
+    assigned = leader.assign(SimpleNamespace(partitions_for_topic=lambda _: set(range(6))), metadata)
+    assert {tp.partition for tp in assigned["a"].partitions()} == before["a"]
+    assert not leader.has_news
+    leader.is_back = False
+    assert leader.has_news
+
+
 def test_a_member_that_was_alone_waits_for_nobody(members):
     alone = {"a": members["a"]}
     rebalance(alone)

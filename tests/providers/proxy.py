@@ -6,7 +6,7 @@ import asyncio
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from math import inf
 from typing import Any
@@ -147,12 +147,31 @@ class Proxy:
 
 
 class Link(Proxy):
-    """The network of one host. While it is down, bytes wait, and no connection is closed."""
+    """The network of one host. While it is down, bytes wait, and no connection is closed.
+
+    Attributes:
+        passes_requests: while it is cleared, only responses pass.
+        fails_at: the link goes down once, when the host sends bytes for which this is true.
+        is_delivered: whether those bytes still arrive.
+    """
 
     def __init__(self, dsn: str, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(dsn, tls)
-        self.is_up = asyncio.Event()
-        self.is_up.set()
+        self.is_up, self.passes_requests, self.has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.fails_at: Callable[[bytes], bool] = lambda _: False
+        self.is_delivered = True
+        self.restore()
 
-    async def _throttle(self, *_: object, **__: object) -> None:
+    def restore(self) -> None:
+        self.is_up.set()
+        self.passes_requests.set()
+
+    async def _throttle(self, data: bytes, *, is_request: bool) -> None:
+        if is_request and not self.has_failed.is_set() and self.fails_at(data):
+            self.is_up.clear()
+            self.has_failed.set()
+            if self.is_delivered:
+                return
         await self.is_up.wait()
+        if is_request:
+            await self.passes_requests.wait()

@@ -20,25 +20,15 @@ NEWS = Copies(ready=BOTH, large=BOTH)
 """Announcing these copies starts a rebalance that moves nothing."""
 
 
-class FailingLink(Link):
-    """Goes down at a request of the kind `fails_at`. With `is_delivered`, that request still arrives."""
+def request_of(api):
+    """A test for whether bytes contain a request of this kind. They may contain several requests."""
 
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
-        self.fails_at, self.is_delivered, self.has_failed = None, True, asyncio.Event()
-        self.passes_requests = asyncio.Event()
-        self.passes_requests.set()
+    def is_in(data):
+        return bool(data) and (
+            int.from_bytes(data[4:6]) == api or is_in(data[4 + int.from_bytes(data[:4]) :])
+        )
 
-    async def _throttle(self, data, *, is_request):
-        if is_request and int.from_bytes(data[4:6]) == self.fails_at:
-            self.fails_at = None
-            self.is_up.clear()
-            self.has_failed.set()
-            if self.is_delivered:
-                return
-        await self.is_up.wait()
-        if is_request:
-            await self.passes_requests.wait()
+    return is_in
 
 
 class Group:
@@ -48,12 +38,11 @@ class Group:
         self.log, self.name, self.stack = log, name, stack
 
     async def join(self, fails_at=None, **options):
-        link = await self.stack.enter_async_context(FailingLink.running(self.log.address))
-        link.fails_at = fails_at
+        link = await self.stack.enter_async_context(Link.running(self.log.address))
+        link.fails_at = request_of(fails_at)
         log = await KafkaLog.open(link.dsn.removeprefix("kafka://"), KafkaOptions(**options))
         self.stack.push_async_callback(log.close)
-        self.stack.callback(link.is_up.set)
-        self.stack.callback(link.passes_requests.set)
+        self.stack.callback(link.restore)
         return await log.join_with_copies(self.name, self.name, READY), link
 
     async def pair(self):
@@ -94,12 +83,12 @@ async def commit(member):
 async def test_a_missing_owner_is_awaited_for_a_while_after_an_outage(group, api, is_delivered, members_left):
     member, link, other_link = await group.pair()
     before = member.assignment
-    link.fails_at, link.is_delivered = api, is_delivered
+    link.fails_at, link.is_delivered = request_of(api), is_delivered
     member.announce(NEWS)
     await asyncio.wait_for(link.has_failed.wait(), SECONDS)
     other_link.is_up.clear()
     committing = asyncio.create_task(commit(member))  # its refusal comes before that of any heartbeat
-    await asyncio.sleep(SESSION_SECONDS + 1)  # the length of the outage
+    await asyncio.sleep(SESSION_SECONDS + 2)  # the length of the outage
     await group.until_at_most(members_left)
     link.is_up.set()
     await until(lambda: member.duties.is_alone, member)
@@ -110,7 +99,7 @@ async def test_a_missing_owner_is_awaited_for_a_while_after_an_outage(group, api
 
 async def test_a_long_wait_for_a_vanished_member_is_no_outage(group):
     member, _, other_link = await group.pair()
-    other_link.fails_at = Api.HEARTBEAT
+    other_link.fails_at = request_of(Api.HEARTBEAT)
     member.announce(NEWS)
     await until(lambda: member.duties.is_alone, member)
     assert member.assignment == BOTH
@@ -132,7 +121,7 @@ async def test_an_assignment_that_arrives_after_the_session_is_no_contact(group)
 async def test_a_commit_that_is_refused_to_an_unknown_member_ends_the_contact(group, refuser):
     member, link = await group.join()
     await until(lambda: member.is_in_contact, member)
-    link.fails_at = Api.HEARTBEAT
+    link.fails_at = request_of(Api.HEARTBEAT)
     await asyncio.wait_for(link.has_failed.wait(), SECONDS)
     refuser.refuse(Api.OFFSET_COMMIT, Code.UNKNOWN_MEMBER_ID, group=group.name)
     await commit(member)

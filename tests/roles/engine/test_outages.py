@@ -59,7 +59,9 @@ class Site:
 
     async def forget(self):
         """Do what a crash or a failover of Postgres does to the groups."""
-        await self.house.log.session.fetch("TRUNCATE tidelog_log.members, tidelog_log.heartbeats")
+        await self.house.log.session.fetch(
+            "TRUNCATE tidelog_log.members, tidelog_log.heartbeats", timeout=SECONDS
+        )
 
 
 @pytest.fixture

@@ -160,14 +160,15 @@ class PostgresMember(SignalledMember):
         self._wake.set()
 
     async def _keep_beating(self) -> None:
-        reminder = Reminder()
+        reminder, due = Reminder(), self._beat_at + HEARTBEAT_SECONDS
         while True:
             try:
-                async with asyncio.timeout(HEARTBEAT_SECONDS):
+                async with asyncio.timeout(due - time.monotonic()):
                     await self._wake.wait()
             except TimeoutError:
                 pass
             self._wake.clear()
+            due = time.monotonic() + HEARTBEAT_SECONDS
             try:
                 await self._beat()
             except LogError as error:
@@ -175,6 +176,7 @@ class PostgresMember(SignalledMember):
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""
+        began = time.monotonic()  # the session counts from here, because an outage may hold up the responses
         if self._copies is not None and not self._announces:
             ((self._announces,),) = await self._session.fetch(_KNOWS_COPIES)
         may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
@@ -183,18 +185,22 @@ class PostgresMember(SignalledMember):
         # A warming member stays out of a group without duties, which would give it partitions at once.
         if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
             group = self._roster(await self._renew())
-        # If mere lateness prolonged a wait, a member that is always late would never replace another.
-        gap = _GAP_SECONDS if self._beat_at > self._awaits_until else MEMBER_SECONDS
-        if self._announces and (time.monotonic() - self._beat_at > gap or self._assigned & group.unclaimed):
-            self._awaits_until = time.monotonic() + MEMBER_SECONDS
+        self._notice_outage(group)
         if self._must_leave(group.shares) or group.needs_change:
             group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
-        self._known, self._beat_at = group, time.monotonic()
+        self._known, self._beat_at = group, began
         self._assigned = frozenset(group.shares.get(self.id, ()))
         has_duties = group.has_duties and self._announces
         self._next_duties = group.duties.get(self.id, Duties()) if has_duties else None
         self._refresh()
         self._signal.set()
+
+    def _notice_outage(self, group: _Roster) -> None:
+        """Begin to wait for the missing owners if this member is late, or if its own row was lost."""
+        # If mere lateness prolonged a wait, a member that is always late would never replace another.
+        gap = _GAP_SECONDS if self._beat_at > self._awaits_until else MEMBER_SECONDS
+        if self._announces and (time.monotonic() - self._beat_at > gap or self._assigned & group.unclaimed):
+            self._awaits_until = time.monotonic() + MEMBER_SECONDS
 
     @property
     def _living(self) -> str:
@@ -240,8 +246,9 @@ class PostgresMember(SignalledMember):
         Their rows have expired, or were lost in a crash or a failover, since the tables are unlogged. Members
         of every release respect the new rows.
         """
+        group, known = self._roster(rows), self._known
+        self._notice_outage(group)  # it may have begun after the heartbeat
         if (seconds := self._awaits_until - time.monotonic()) > 0:
-            group, known = self._roster(rows), self._known
             owners = {owner for one, owner in known.owners.items() if one in group.unclaimed}
             for owner in sorted(owners - group.shares.keys()):
                 arguments = self._group_id, owner, seconds, known.announced[owner]
