@@ -5,6 +5,7 @@ Most actions go through the list once. The cancel of jobs that have not ended ne
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -33,8 +34,11 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
 from tidelog_events.states import TERMINAL_STATES
+from tidelog_projections.errors import ProjectionRefused
 from tidelog_projections.postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
+
+_logger = logging.getLogger("tidelog.client.client")
 
 _CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
 _BOUNDED: Final = re.compile(r"([0-9]{1,17})~(.+)")
@@ -94,10 +98,16 @@ class BulkRun:
         if self.after is not None and self.after.startswith(CURSOR_MARK):
             cancellation.resume(self.after, known)
         else:  # the cursor of a dry run or of an earlier release says where in the list to begin
+            try:
+                positions = await self.access.positions()
+            except ProjectionRefused as error:  # a role may have only the grants that 0.8.0 needed
+                _logger.warning("This cancel may miss jobs, or start jobs that wait for others. %s", error)
+                await self._go_through(known)
+                return
             first = (
                 _Selection(self.after) if known is None else _Confirmed(known, self.after, JobOrder.LATEST)
             )
-            snapshot = known or BulkSnapshot.take(CANCEL.name, self.filters, await self.access.positions())
+            snapshot = known or BulkSnapshot.take(CANCEL.name, self.filters, positions)
             snapshot = msgspec.structs.replace(snapshot, start=first.cursor)
             cancellation.begin(snapshot, first.found, is_confirmed=known is not None)
         async for total in cancellation.run(self._total, self.limit):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
@@ -15,11 +16,14 @@ from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.many import generations, submit_many, without_blocking
 from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.commands import Requeue, Revive
+from tidelog_events.commands import Cancel, Requeue, Revive
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
+from tidelog_projections.errors import ProjectionRefused
 from tidelog_projections.read.jobs import JobFilter, JobSummary
+
+_logger = logging.getLogger("tidelog.client.client")
 
 
 class WorkflowMethods(ClientBase):
@@ -66,8 +70,14 @@ class WorkflowMethods(ClientBase):
         jobs: list[JobSummary] = []
         access = ListAccess(self._dispatcher, self.reads, None, timeout)
         filters = JobFilter(states=STATE_ORDER, workflow_id=workflow_id)
-        async for _ in Cancellation(access, filters, actor, on_cancel=jobs.append).run(BulkResult()):
-            pass
+        try:
+            async for _ in Cancellation(access, filters, actor, on_cancel=jobs.append).run(BulkResult()):
+                pass
+        except ProjectionRefused as error:  # a role may have only the grants that 0.8.0 needed
+            if jobs:
+                raise
+            _logger.warning("This cancel may start jobs that wait for others. %s", error)
+            return await self._cancel_latest_first(workflow_id, actor, timeout)
         jobs.sort(key=lambda job: (job.enqueued_at, job.partition, job.enqueue_sequence), reverse=True)
         return [job.job_id for job in jobs if job.wire_name != JOIN_WIRE_NAME]
 
@@ -102,8 +112,21 @@ class WorkflowMethods(ClientBase):
             revived += await self._control_jobs(Revive, generation, actor, timeout)
         return Repair(requeued, revived)
 
+    async def _cancel_latest_first(self, workflow_id: str, actor: str | None, timeout: float) -> list[str]:
+        """Cancel a workflow without the right to list jobs."""
+        cancelled: list[str] = []
+        while True:  # a job that succeeds in the meantime may start others
+            live = await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
+            if not (jobs := [job for job in reversed(live) if not job.cancel_requested]):
+                return cancelled
+            cancelled += await self._control_jobs(Cancel, jobs, actor, timeout)
+
     async def _control_jobs(
-        self, cls: type[Requeue | Revive], jobs: Iterable[WorkflowJob], actor: str | None, timeout: float
+        self,
+        cls: type[Cancel | Requeue | Revive],
+        jobs: Iterable[WorkflowJob],
+        actor: str | None,
+        timeout: float,
     ) -> list[str]:
         """Send a command about each job. Returns the ids of those that it affected, except for joins."""
         jobs = list(jobs)
