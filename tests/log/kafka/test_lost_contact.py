@@ -108,7 +108,10 @@ async def test_a_long_wait_for_a_vanished_member_is_no_outage(group):
 
 async def test_an_assignment_that_arrives_after_the_session_is_no_contact(group):
     member, link = await group.join(fails_at=Api.SYNC_GROUP, session_seconds=3)
-    await asyncio.wait_for(link.has_failed.wait(), SECONDS)
+    async with asyncio.timeout(SECONDS):
+        await link.has_failed.wait()
+        while not await group.log.groups(group.name):  # noqa: ASYNC110  a new group is listed a moment later
+            await asyncio.sleep(0.05)
     await group.until_at_most(0)
     link.passes_requests.clear()
     link.is_up.set()

@@ -13,6 +13,7 @@ from tests.providers.proxy import Link
 from tests.roles.engine.house import FAST, House, eventually
 
 from tidelog.log.address import open_log
+from tidelog.log.postgres.member import MEMBER_SECONDS
 
 on_real_logs = pytest.mark.parametrize("cluster", ["postgres", "kafka"], indirect=True)
 
@@ -103,8 +104,8 @@ async def test_the_engines_are_awaited_again_after_a_second_outage(site):
     await site.start(3)
     for link in site.links[1:]:
         link.is_up.clear()
-    for outage in (site.forget, site.outage):
-        await outage()
+    for outage, seconds in ((site.forget, 0), (site.outage, MEMBER_SECONDS + 1)):
+        await asyncio.gather(outage(), asyncio.sleep(seconds))  # the second one outlasts a session
         site.links[0].is_up.set()
         await site.until_members(lambda members: sum(len(member.partitions) for member in members) == 6)
         (group,) = await site.house.log.groups(site.house.topics.engine_group)
