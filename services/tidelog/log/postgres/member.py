@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
@@ -99,6 +100,8 @@ class PostgresMember(SignalledMember):
         """Whether it has copies, and `tidelog init` has given the schema a place for them."""
         self._known = _Roster(self._partitions, [], {})
         self._beat_at, self._awaits_until = time.monotonic(), -inf
+        self._session_end = -inf
+        """It counts from the start of a heartbeat, because an outage may hold up the responses."""
 
     @classmethod
     async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
@@ -112,7 +115,7 @@ class PostgresMember(SignalledMember):
 
     @property
     def is_in_contact(self) -> bool:
-        return time.monotonic() - self._beat_at < MEMBER_SECONDS
+        return time.monotonic() < self._session_end
 
     async def committed(self, partition: int) -> int | None:
         self._check_open()
@@ -176,7 +179,7 @@ class PostgresMember(SignalledMember):
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""
-        began = time.monotonic()  # the session counts from here, because an outage may hold up the responses
+        began = time.monotonic()
         if self._copies is not None and not self._announces:
             ((self._announces,),) = await self._session.fetch(_KNOWS_COPIES)
         may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
@@ -185,21 +188,23 @@ class PostgresMember(SignalledMember):
         # A warming member stays out of a group without duties, which would give it partitions at once.
         if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
             group = self._roster(await self._renew())
-        self._notice_outage(group)
+        # If mere lateness prolonged a wait, a member that is always late would never replace another.
+        gap = _GAP_SECONDS if self._beat_at > self._awaits_until else MEMBER_SECONDS
+        if time.monotonic() - self._beat_at > gap or self._assigned & group.unclaimed:
+            self._await_owners()
         if self._must_leave(group.shares) or group.needs_change:
-            group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
-        self._known, self._beat_at = group, began
+            group = await self._session.run(partial(self._assign, seen=group), timeout=STATEMENT_SECONDS)
+            if began > self._awaits_until and time.monotonic() - began > _GAP_SECONDS:
+                self._await_owners()  # an outage may have held up the commit
+        self._known, self._beat_at, self._session_end = group, time.monotonic(), began + MEMBER_SECONDS
         self._assigned = frozenset(group.shares.get(self.id, ()))
         has_duties = group.has_duties and self._announces
         self._next_duties = group.duties.get(self.id, Duties()) if has_duties else None
         self._refresh()
         self._signal.set()
 
-    def _notice_outage(self, group: _Roster) -> None:
-        """Begin to wait for the missing owners if this member is late, or if its own row was lost."""
-        # If mere lateness prolonged a wait, a member that is always late would never replace another.
-        gap = _GAP_SECONDS if self._beat_at > self._awaits_until else MEMBER_SECONDS
-        if self._announces and (time.monotonic() - self._beat_at > gap or self._assigned & group.unclaimed):
+    def _await_owners(self) -> None:
+        if self._announces:
             self._awaits_until = time.monotonic() + MEMBER_SECONDS
 
     @property
@@ -216,13 +221,19 @@ class PostgresMember(SignalledMember):
         announced = msgspec.json.encode(self._copies, order="deterministic").decode()
         return await self._session.fetch(_HEARTBEAT_WITH_COPIES, *arguments, announced)
 
-    async def _assign(self, connection: Connection) -> _Roster:
-        """Assign the partitions to the living members, without this one if it has to leave."""
+    async def _assign(self, connection: Connection, seen: _Roster | None = None) -> _Roster:
+        """Assign the partitions to the living members, without this one if it has to leave.
+
+        If owners have vanished since the heartbeat has `seen` them, an outage has come in between.
+        """
         async with transaction(connection):
             await connection.execute(
                 "SELECT FROM tidelog_log.groups WHERE id = $1 FOR UPDATE", self._group_id
             )
-            rows = await self._with_awaited(connection, await connection.fetch(self._living, self._group_id))
+            rows = await connection.fetch(self._living, self._group_id)
+            if seen is not None and self._roster(rows).unclaimed - seen.unclaimed:
+                self._await_owners()
+            rows = await self._with_awaited(connection, rows)
             if self._is_closed or self._must_leave([row["member"] for row in rows]):
                 await connection.execute(
                     "DELETE FROM tidelog_log.members WHERE group_id = $1 AND member = $2",
@@ -246,9 +257,8 @@ class PostgresMember(SignalledMember):
         Their rows have expired, or were lost in a crash or a failover, since the tables are unlogged. Members
         of every release respect the new rows.
         """
-        group, known = self._roster(rows), self._known
-        self._notice_outage(group)  # it may have begun after the heartbeat
         if (seconds := self._awaits_until - time.monotonic()) > 0:
+            group, known = self._roster(rows), self._known
             owners = {owner for one, owner in known.owners.items() if one in group.unclaimed}
             for owner in sorted(owners - group.shares.keys()):
                 arguments = self._group_id, owner, seconds, known.announced[owner]
