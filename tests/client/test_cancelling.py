@@ -206,6 +206,18 @@ async def test_a_snapshot_follows_retries_but_spares_what_somebody_has_changed()
         assert live(h) == {moved, paused, dead}
 
 
+async def test_a_snapshot_counts_the_jobs_that_it_cannot_follow_and_a_plain_cancel_ends_them():
+    async with Harness(app) as h:
+        await h.enqueue_many([fails.job() for _ in range(3)])
+        await h.run_due()
+        recent = h.client.jobs(since=h.now - timedelta(hours=1))
+        snapshot = (await recent.cancel(dry_run=True)).snapshot
+        await h.advance(5)
+        assert await cancel_in_calls(recent, snapshot=snapshot) == [0, 3, 3]
+        assert await cancel_in_calls(recent) == [3, 0, 0]
+        assert not live(h)
+
+
 async def test_a_snapshot_spares_only_the_jobs_that_a_failure_has_tagged_since():
     async with Harness(app) as h:
         await h.enqueue(fails.job(), tags=["bad"])

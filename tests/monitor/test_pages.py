@@ -205,6 +205,25 @@ def test_a_cancel_releases_none_of_its_jobs(site: Site, browser: httpx.Client, f
         assert site.installation.events(f"{queue}/{key}") == ["enqueued", "cancelled"]
 
 
+def test_a_ticked_job_that_has_changed_is_not_started_by_the_other_cancels(site: Site, browser: httpx.Client):
+    enqueue = site.installation.enqueue
+    enqueue("later", "awaited/other", None, "--delay", "3600")
+    enqueue("later", "awaited/first", None, "--delay", "3600")
+    enqueue("later", "awaited/second", None, "--parent", "awaited/first")
+    enqueue("later", "awaited/third", None, "--parent", "awaited/second", "--mode", "OnAnyTerminal")
+    site.installation.job("awaited/third")
+    listed = browser.get("/jobs?queue=awaited")
+    ticked = re.findall(r'name="job" form="ticked" value="([^"]+)"', listed.text)
+    ticked = ["999 awaited/third" if each.endswith("third") else each for each in ticked]
+    answer = browser.post(
+        "/ticked/cancel", data={"csrf": csrf_of(listed), "job": ticked}, follow_redirects=True
+    )
+    for key in ("first", "second", "third"):
+        assert site.installation.events(f"awaited/{key}") == ["enqueued"]
+    assert "1 job cancelled. 1 had changed" in answer.text
+    assert "The cancel left out 2 jobs that a changed job waits for." in answer.text
+
+
 def csrf_of(page: httpx.Response) -> str:
     found = re.search(r'name="csrf" value="([^"]+)"', page.text)
     assert found is not None

@@ -45,7 +45,7 @@ from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from tidelog_events.commands import Command
     from tidelog_events.jsontext import Json
@@ -204,20 +204,29 @@ for _kind, _bulk in ACTIONS.items():
 
 
 async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Command]) -> list[Reply]:
-    """Send the commands about ticked jobs, which the list shows with the latest first."""
+    """Send the commands about ticked jobs, which the list shows with the latest first.
+
+    A job is not cancelled if a changed one waits for it, because its end would start that one.
+    """
     waves = [list(commands)]
+    waiters: Mapping[JobId, Sequence[JobId]] = {}
     if bulk is CANCEL:
-        projection = await page.connections.projection()
-        waves = in_waves(commands, await projection.waiters(commands, only_callers=False))
+        waiters = await (await page.connections.projection()).waiters(commands, only_callers=False)
+        waves = in_waves(commands, waiters)
     elif bulk.joins_lines:
         found = await (await page.connections.projection()).among(JobFilter(), commands)
         places = {job.job_id: job.enqueue_sequence for job in found}
         waves[0].sort(key=lambda job_id: places.get(job_id, 0))
     client, replies = await page.connections.client(), []
+    left: set[JobId] = set()
     for wave in waves:
-        replies += await asyncio.gather(
-            *(client.execute(commands[each]) for each in wave if each in commands)
+        left.update(each for each in wave if not left.isdisjoint(waiters.get(each, ())))
+        sent = [each for each in wave if each in commands and each not in left]
+        received = await asyncio.gather(*(client.execute(commands[each]) for each in sent))
+        left.update(
+            each for each, reply in zip(sent, received, strict=True) if reply.result is Result.CHANGED
         )
+        replies += received
     return replies
 
 
@@ -249,6 +258,8 @@ async def run_for_ticked(page: Page) -> Response:
     if results[Result.CHANGED]:
         them = "it" if results[Result.CHANGED] == 1 else "them"
         notice += f" {results[Result.CHANGED]} had changed, so nothing happened to {them}."
+    if unsent := len(commands) - len(replies):
+        notice += f" The cancel left out {plural(unsent, 'job')} that a changed job waits for."
     if results[Result.DUPLICATE]:
         notice += f" {results[Result.DUPLICATE]} had a copy already."
     if refused := impossible + len(replies) - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
