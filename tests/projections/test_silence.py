@@ -275,7 +275,31 @@ async def test_projectors_wait_for_a_rebuild_only_while_it_runs(projection, monk
     assert (await writes[0]).sequence == story.events[-1].sequence
 
 
-async def test_a_batch_on_a_slow_link_is_left_alone(dsn, caplog):
+async def test_a_batch_on_a_slow_link_is_left_alone(projection, dsn, tables, caplog, monkeypatch):
+    """Another projector waits for longer than the limit, but each statement arrives within it."""
+    monkeypatch.setattr(silence, "SILENCE_SECONDS", WAITED)
+    writers = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND backend_xid IS NOT NULL"
+    story = Story()
+    for number in range(10):
+        story.enqueue(f"default/{number}", payload={"text": secrets.token_hex(int(LIMIT * SLOW_LINK / 20))})
+    batch, looks = batch_of(story.events), 0
+    async with Proxy.running(dsn) as proxy, await Projection.connect(proxy.dsn, retry_seconds=0) as far:
+        proxy.rate, proxy.delay = SLOW_LINK, WAITED / 10
+        async with asyncio.timeout(BOUND), asyncio.TaskGroup() as tasks:
+            slow = tasks.create_task(far.apply(batch))
+            while not await tables.rows(f"{writers} AND backend_type = 'client backend'"):
+                assert not slow.done()
+            waiting = tasks.create_task(projection.apply(batch))
+            while not slow.done():
+                looks += bool(await holders.blockers(tables.connection, WAITED))
+                await silence.end_silent(tables.connection)  # as the waiting one does, but more often
+                await asyncio.wait([slow], timeout=0.05)
+    assert looks
+    assert slow.result().sequence == waiting.result().sequence == story.events[-1].sequence
+    assert "Ended" not in caplog.text
+
+
+async def test_a_statement_may_outlast_the_limit_if_nobody_waits(dsn, caplog):
     story = Story()
     for number in range(10):
         story.enqueue(f"default/{number}", payload={"text": secrets.token_hex(int(WAITED * SLOW_LINK / 20))})
