@@ -59,3 +59,16 @@ def test_an_interrupted_command_says_how_many_jobs_it_has_changed(running, monke
     monkeypatch.setattr("tidelog.client.lists.cancelling.MAX_PAGE", 2)
     done = running.run("cancel", "--queue", "interrupted")
     assert (done.exit_code, "Interrupted: 2 cancelled" in done.stderr) == (143, True)
+
+
+def test_a_cancel_warns_if_its_filters_leave_out_the_jobs_that_wait(running):
+    running.enqueue("later", "heads/deposit", None, "--order-key", "account", *DELAYED)
+    running.enqueue("later", "heads/parent", None, *DELAYED)
+    cancel, warning = ("cancel", "--queue", "heads", "--dry-run"), "may start the jobs that wait"
+    assert warning not in running.run(*cancel, "--state", "Scheduled").stderr
+    running.enqueue("later", "heads/withdrawal", None, "--order-key", "account")
+    running.enqueue("later", "heads/child", None, "--parent", "heads/parent", "--mode", "OnAnyTerminal")
+    said = running.run(*cancel, "--state", "Scheduled").stderr
+    assert warning in said
+    assert "match 2 such jobs" in said
+    assert warning not in running.run(*cancel).stderr

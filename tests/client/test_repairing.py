@@ -72,3 +72,15 @@ async def test_a_reschedule_continues_only_within_a_snapshot():
         assert [sum(getattr(each, name) for each in results) for name in ("done", "changed")] == [5, 0]
         with pytest.raises(ValueError, match="only one is possible"):
             await jobs.reschedule(due=due, delay=1)
+
+
+async def test_a_revive_with_a_limit_begins_with_the_parents_and_counts_only_its_own_jobs():
+    async with Harness(app) as h:
+        for _ in range(4):
+            await h.cancel(await h.enqueue(book.job(), delay=60))
+        chain = [await h.enqueue(book.job())]
+        for key in "uvwxyz":
+            chain.append(await h.enqueue(book.job(), key=key, parents=chain[-1:]))
+        await h.run_due()
+        await h.client.jobs().requeue()
+        assert [(await h.client.jobs().revive(limit=2)).done for _ in range(4)] == [2, 2, 2, 0]

@@ -28,6 +28,13 @@ _HAS_UNDOS: Final = f"""(
     SELECT s.marks::jsonb ? '{StepMark.ON_CANCEL}' FROM tidelog.job_steps s WHERE s.job_id = j.job_id
     AND s.marks::jsonb ?| '{{{StepMark.ON_CANCEL},{StepMark.NO_RETURN}}}' ORDER BY s.position DESC LIMIT 1
 ) IS TRUE"""
+_IS_AWAITED: Final = """(
+    SELECT true FROM tidelog.job_dependencies d WHERE d.parent_id = j.job_id
+        AND (SELECT state FROM tidelog.jobs WHERE job_id = d.job_id) = 'AwaitingParent'
+    UNION ALL SELECT true FROM tidelog.jobs w WHERE w.queue = j.queue AND w.order_key = j.order_key
+        AND w.order_position > j.order_position
+    LIMIT 1
+) IS TRUE"""
 _TRIES: Final = f"""
 SELECT j.job_id, j.returned > 0, n.name,
     CASE WHEN j.terminal_at IS NULL THEN coalesce(n.error, j.last_error) END
@@ -44,6 +51,7 @@ class Trait(Enum):
 
     CHILD = "j.caller IS NOT NULL"
     STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
+    IS_AWAITED = _IS_AWAITED
     HAS_STEPS = _HAS_STEPS
     HAS_UNDOS = _HAS_UNDOS
     LACKS_UNDOS = f"{_HAS_STEPS} AND NOT {_HAS_UNDOS}"
@@ -68,7 +76,7 @@ async def count_with(connection: Connection, filters: JobFilter, trait: Trait) -
     scan.rest.append(f"({trait.value})")
     count = await scan.count(connection, scan.max_scanned)
     sees_all = (
-        trait in (Trait.CHILD, Trait.STARTED_BY_JOB)
+        trait in (Trait.CHILD, Trait.STARTED_BY_JOB, Trait.IS_AWAITED)
         or await connection.fetchval(READABLE_STEPS) == Readable.ALL
     )
     return JobCount(count.number, count.is_exact and sees_all)

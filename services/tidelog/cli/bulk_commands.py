@@ -314,7 +314,7 @@ async def _change_all(
         if not options["dry_run"]:
             print_message(
                 f"tidelog: Interrupted: {result.done:,} {done}, and perhaps some whose replies had not "
-                "arrived. For the others, repeat the command."
+                f"arrived. For the others, repeat the command{' with a lower --limit' if limit else ''}."
             )
         raise
     return result

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tidelog.util.formatting import plural
+from tidelog_events.states import JobState
 from tidelog_projections.errors import ProjectionRefused, QueryTimeout
 from tidelog_projections.read.job_traits import Trait, count_with
 from tidelog_projections.read.jobs import JobFilter, possible_states
@@ -33,6 +34,9 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
         Trait.HAS_UNDOS: "A dead letter is not deleted if its undos would be lost. Cancel it to run them."
     },
 }
+_STARTS_WAITERS: Final = (
+    "Cancelling a job may start the jobs that wait for it, since these filters leave out AwaitingParent jobs."
+)
 
 
 async def bulk_warnings(projection: Projection, action: str, filters: JobFilter) -> list[str]:
@@ -46,10 +50,14 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
         return [f"No job can match, because a filter for {cause}."]
     if filters.since and filters.until and filters.since >= filters.until:
         return ["No job can match, because the period does not begin before its end."]
-    warnings = []
+    warnings, by_trait = [], WARNINGS.get(action, {})
     if action == "cancel" and all(state.is_terminal for state in filters.states):
         warnings.append("A dead letter without undos cannot be cancelled.")
-    for trait, warning in WARNINGS.get(action, {}).items():
+    elif action == "cancel" and (
+        filters.retrying or JobState.AWAITING_PARENT not in possible_states(filters)
+    ):
+        by_trait = by_trait | {Trait.IS_AWAITED: _STARTS_WAITERS}
+    for trait, warning in by_trait.items():
         try:
             count = await projection.read(count_with, filters, trait)
         except (ProjectionRefused, QueryTimeout):  # the role may lack a right that the action does not need

@@ -133,6 +133,7 @@ def narrow(filters: JobFilter, action: BulkAction, *, oldest_first: bool = False
 
     By default the latest come first: a job that changes moves to the start, so that it is not found again.
     A reschedule begins with the earliest, so that it also finds the jobs that are retried while it reads.
+    So does a revive, because parents were cancelled before their dependents.
     """
     states = tuple(
         sorted(action.states.intersection(filters.states or action.default_states or action.states))
@@ -145,7 +146,7 @@ def narrow(filters: JobFilter, action: BulkAction, *, oldest_first: bool = False
             f"jobs that are {' or '.join(filters.states)} cannot be affected by {action.name}. It "
             f"applies to {', '.join(sorted(action.states))}",
         )
-    is_ascending = oldest_first or action is RESCHEDULE
+    is_ascending = oldest_first or action in (RESCHEDULE, REVIVE)
     return replace(filters, states=states, order=JobOrder.EARLIEST if is_ascending else JobOrder.LATEST)
 
 

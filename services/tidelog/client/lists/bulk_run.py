@@ -145,8 +145,9 @@ class BulkRun:
         while limit is None or seen < limit:
             size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
             page = await self.access.page(filters, limit=size, after=selection.cursor)
+            page = JobPage(list(filter(action.applies_to, page.jobs)), page.after)
             seen += len(page.jobs)
-            jobs = selection.select(JobPage(list(filter(action.applies_to, page.jobs)), page.after))
+            jobs = selection.select(page)
             if not self.dry_run:
                 held |= {job.job_id: job for job in jobs if action.waits_for_list(job)}
             jobs = [job for job in jobs if job.job_id not in held]

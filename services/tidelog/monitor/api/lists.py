@@ -276,7 +276,9 @@ def _declare_bulk(action: BulkAction) -> None:
         summary=f"{action.name.capitalize()} all jobs that match the filters",
         description="The result counts the jobs that were left out. To confirm the jobs first, send "
         "`dry_run`, and then the same filters with the `snapshot` of its result. While `after` is not null, "
-        "repeat the request with it, and with the same filters, `snapshot` and `bulk_id`.",
+        "repeat the request with it, and with the same filters, `snapshot` and `bulk_id`. Continue a dry run "
+        "to its end too, each time with its newest `snapshot`. Otherwise the action covers only a part of "
+        "the list, and a cancel may start the remaining jobs that wait for that part.",
         responses=returns(BulkResult),
     )
 
