@@ -83,7 +83,7 @@ async def running(
     opening = open_worker if only_worker else open_all_roles
     async with AsyncExitStack() as stack:
         if not only_worker:
-            from tidelog.cli.admin import initialise
+            from tidelog.runtime.initialising import initialise
 
             await stack.enter_async_context(preparing(app))
             await initialise(app.settings, is_implicit=True)
@@ -96,7 +96,7 @@ async def running(
             )
         )
         if port is not None:
-            from tidelog.cli.monitor import monitor_beside
+            from tidelog.runtime.monitor_role import monitor_beside
 
             await stack.enter_async_context(monitor_beside(app, port, owns_logging=False))
         yield client

@@ -5,7 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 
 from tidelog.runtime.supervisor import EXIT_RETIRED, ProcessFailed
-from tidelog_events.errors import TidelogError, install_hint
+from tidelog.runtime.usage import UsageError as UsageError
+from tidelog_events.errors import TidelogError
 
 
 class ExitCode(IntEnum):
@@ -18,10 +19,6 @@ class ExitCode(IntEnum):
     HANGING = 4
     """Handlers of a worker hang; its supervisor must restart it."""
     RETIRED = EXIT_RETIRED
-
-
-class UsageError(TidelogError):
-    """An argument, an option or the application is wrong."""
 
 
 class CommandFailed(TidelogError):
@@ -106,10 +103,3 @@ def result_of(error: TidelogError) -> str | None:
     if isinstance(error, CommandRefused):
         return error.result.value
     return error.result if isinstance(error, CommandFailed) else None
-
-
-def missing_package(error: ModuleNotFoundError, extra: str) -> Exception:
-    """The error to raise if a package is not installed. A missing module of Tidelog itself is a bug."""
-    if error.name is None or error.name.partition(".")[0] == "tidelog":
-        return error
-    return UsageError(f"This command needs {error.name}, which is not installed. {install_hint(extra)}")

@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.admin import has_log_in_postgres, initialise
+from tidelog.cli.admin import initialise
 from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.move import move_if_in_postgres
 from tidelog.cli.options import JsonOption
 from tidelog.runtime.connections import open_log
+from tidelog.runtime.initialising import has_log_in_postgres
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings

@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 
 import typer
 
-from tidelog.cli.exits import UsageError, missing_package
+from tidelog.cli.exits import UsageError
+from tidelog.runtime.usage import missing_package
 
 _logger = logging.getLogger("tidelog.cli")
 

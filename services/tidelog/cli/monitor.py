@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
-from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,24 +10,18 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_line, print_message
 from tidelog.cli.encryption import AppOption, settings_and_app
 from tidelog.cli.entry import command
-from tidelog.cli.exits import UsageError, missing_package
+from tidelog.cli.exits import UsageError
 from tidelog.cli.log_guard import guard_logging
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.cli.metrics import MetricsOption, serve_metrics
-from tidelog.cli.options import LifelineOption, LogFormatOption, LogLevelOption, current_user, parse_time
-from tidelog.runtime.roles import beside, on_own_loop
+from tidelog.cli.options import LifelineOption, LogFormatOption, LogLevelOption, parse_time
+from tidelog.cli.progress import TERMINAL
+from tidelog.runtime.monitor_role import DEFAULT_HOST, DEFAULT_PORT, open_monitor
 from tidelog.runtime.stopping import stop_on_signals
-from tidelog.util.clock import unless_stopped
-from tidelog.util.shell import suggest
+from tidelog.runtime.usage import current_user, missing_package
 
 if TYPE_CHECKING:
-    from tidelog.admin.check.report import Application
-    from tidelog.app import App
-    from tidelog.runtime.roles import Role
-    from tidelog.settings import Settings
-
-DEFAULT_HOST: Final = "127.0.0.1"
-DEFAULT_PORT: Final = 8377
+    pass
 
 HostOption = Annotated[str, typer.Option(help="Address to listen on.")]
 PortOption = Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0: any free one.")]
@@ -63,85 +52,11 @@ async def _serve(host: str, port: int, target: str | None, metrics: str | None, 
     metrics_enabled = serve_metrics(metrics, "monitor")
     async with (
         stop_on_signals(lifeline) as stop,
-        open_monitor(settings, host, port, application=application, is_probed=metrics_enabled) as run,
+        open_monitor(
+            settings, host, port, application=application, is_probed=metrics_enabled, reporter=TERMINAL
+        ) as run,
     ):
         await run(stop)
-
-
-@asynccontextmanager
-async def open_monitor(
-    settings: Settings,
-    host: str = DEFAULT_HOST,
-    port: int = DEFAULT_PORT,
-    *,
-    any_port: bool = False,
-    application: Application | None = None,
-    is_probed: bool = False,
-    owns_logging: bool = True,
-) -> AsyncIterator[Role]:
-    """Open the monitor and print its address. Raises `UsageError` or `MonitorError` if it cannot start."""
-    from tidelog.metrics.probes import probed
-
-    try:
-        from tidelog.monitor.serving import serve_monitor
-    except ModuleNotFoundError as error:
-        raise missing_package(error, "monitor") from None
-    async with serve_monitor(
-        settings,
-        host,
-        port,
-        user=current_user(),
-        any_port=any_port,
-        application=application,
-        owns_logging=owns_logging,
-    ) as served:
-        print_message(f"Dashboard: {served.link} (signs you in once, within 10 minutes)")
-        if any_port and served.port != port:
-            print_message(
-                f"Port {port} is taken, so the dashboard uses {served.port}. For another link: "
-                f"{suggest('monitor link', port=served.port)}."
-            )
-        async with probed("monitor", served.is_ready) if is_probed else nullcontext():
-            yield served.run
-
-
-@asynccontextmanager
-async def monitor_beside(
-    app: App, port: int | None, *, after: asyncio.Event | None = None, owns_logging: bool = True
-) -> AsyncIterator[None]:
-    """Run the monitor while the block runs. Jobs run without it, so its errors are only logged."""
-    opening = partial(
-        open_monitor,
-        app.settings,
-        port=DEFAULT_PORT if port is None else port,
-        any_port=port is None,
-        application=app,
-        owns_logging=owns_logging,
-    )
-
-    async def serve(stop: asyncio.Event) -> None:
-        if after is None or await unless_stopped(stop, after.wait()):
-            async with AsyncExitStack() as stack:
-                with _frequent_thread_switches():
-                    role = await stack.enter_async_context(on_own_loop("tidelog-monitor", opening))
-                await role(stop)
-
-    async with beside(serve, "The dashboard is not available. Jobs run as usual."):
-        yield
-
-
-@contextmanager
-def _frequent_thread_switches() -> Iterator[None]:
-    """Keep a thread that imports from slowing down the first jobs.
-
-    By default, each other thread would wait 5 ms for the interpreter lock after each of its system calls.
-    """
-    usual = sys.getswitchinterval()
-    sys.setswitchinterval(0.0002)
-    try:
-        yield
-    finally:
-        sys.setswitchinterval(usual)
 
 
 @app.command()

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.admin import check_topics, create_outbox, has_log_in_postgres
 from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
-from tidelog.cli.progress import ProgressBar
+from tidelog.cli.progress import TERMINAL, ProgressBar
 from tidelog.runtime.connections import open_projection
+from tidelog.runtime.initialising import check_topics, create_outbox, has_log_in_postgres
 from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ async def move_log(
             await forward_commands(
                 source, target, settings.topics, stop, quiet_seconds=quiet_seconds, progress=report
             )
-        await create_outbox(new)  # `tidelog.enqueue` in SQL fails until it exists
+        await create_outbox(new, TERMINAL)  # `tidelog.enqueue` in SQL fails until it exists
         print_line("The old log is closed.")
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
-import os
 import re
 import sys
 import time
@@ -14,6 +12,7 @@ import typer
 
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
+from tidelog.runtime.usage import current_user
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import decode_text, parse_duration
 
@@ -25,16 +24,6 @@ if TYPE_CHECKING:
     from tidelog_events.identity import QueueName
     from tidelog_events.jsontext import Json
     from tidelog_events.wire import Tag
-
-
-def current_user() -> str:
-    """The default actor: `$USER`, or the name or number of the account."""
-    if name := os.environ.get("USER"):
-        return name
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # an account without a name, as in many containers
-        return f"uid-{os.getuid()}"
 
 
 def duration_option(*names: str, help: str, minimum: float | None = None) -> Any:  # noqa: A002

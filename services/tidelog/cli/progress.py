@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Self
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, Self
 
 from tidelog.cli.console import console, print_message
 from tidelog.cli.logs import json_handler
+from tidelog.runtime.reporting import Reporter, ShowProgress
 
 if TYPE_CHECKING:
     from rich.progress import Progress
-
-    from tidelog.log.port import Log
-    from tidelog.roles.projector.rebuild import RebuildProgress
-    from tidelog.settings import Settings
-    from tidelog_projections.projection import Projection
 
 
 class ProgressBar:
@@ -59,21 +57,10 @@ class ProgressBar:
             self._bar.stop()
 
 
-async def rebuild_with_bar(
-    log: Log, settings: Settings, projection: Projection, *, is_restored: bool = False
-) -> RebuildProgress:
-    """Rebuild the tables, show the progress, and say which changes are lost."""
-    from tidelog.roles.projector.rebuild import rebuild
+@contextmanager
+def _progress(unit: str) -> Iterator[ShowProgress]:
+    with ProgressBar(unit) as bar:
+        yield bar.show
 
-    with ProgressBar("partitions") as bar:
 
-        def show(now: RebuildProgress) -> None:
-            bar.show(f"Rebuilding: {now.jobs} jobs, {now.transitions} events", now.done, now.partitions)
-
-        done = await rebuild(log, settings.topics, projection, progress=show, is_restored=is_restored)
-    if counts := ", ".join(f"{action} {count}" for action, count in done.lost_changes.items()):
-        print_message(
-            f"Changes that the log lacks, saved in tidelog.lost_changes: {counts}. Before you start workers,"
-            " run `tidelog repeat-lost` as docs/runbooks/kafka-was-lost.md shows."
-        )
-    return done
+TERMINAL: Final = Reporter(print_message, _progress)

@@ -11,8 +11,9 @@ from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import ActorOption, TimeoutOption
-from tidelog.cli.progress import rebuild_with_bar
+from tidelog.cli.progress import TERMINAL
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.reporting import rebuild_and_report
 from tidelog.util.formatting import plural
 
 
@@ -103,7 +104,7 @@ async def restore(
                 " `tidelog enqueue-lost`."
             )
         try:
-            await rebuild_with_bar(target, settings, projection, is_restored=True)
+            await rebuild_and_report(target, settings, projection, TERMINAL, is_restored=True)
             # Unlike `init`, create no outbox: one for a temporary prefix makes `tidelog.enqueue` ambiguous.
             await work.create_replies()
         except TidelogError as error:

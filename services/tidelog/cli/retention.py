@@ -12,6 +12,7 @@ from tidelog.cli.console import print_json, print_message, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.initialising import set_retention
 from tidelog.util.formatting import first_few, seconds
 
 if TYPE_CHECKING:
@@ -67,16 +68,6 @@ async def retention(
     else:
         rows = [(name, "forever" if value is None else seconds(value)) for name, value in kept.items()]
         print_table(("topic", "retention"), rows)
-
-
-async def set_retention(log: Log, settings: Settings, wanted: float) -> None:
-    """Set the retention of the history in seconds; `inf` for none. Only what differs is changed."""
-    from tidelog.log.topics import topic_retention
-
-    value = topic_retention(wanted)
-    for name, topic in (await log.describe_topics(settings.topics.history)).items():
-        if topic.retention_seconds != value:
-            await log.set_retention(name, value)
 
 
 async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:

@@ -16,7 +16,7 @@ import typer
 from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_message
 from tidelog.cli.entry import print_error
-from tidelog.cli.exits import ExitCode, UsageError, missing_package
+from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app, refuse_gevent
 from tidelog.cli.log_guard import guard_logging
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
@@ -41,6 +41,7 @@ from tidelog.runtime.exiting import end_process
 from tidelog.runtime.roles import run_when_available
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import keep_running
+from tidelog.runtime.usage import missing_package
 from tidelog.util.clock import pause, unless_stopped
 from tidelog_events.errors import TidelogError
 
@@ -283,8 +284,9 @@ async def up(
     if reload:
         await _run_and_reload("up", options, lifeline)
         return
-    from tidelog.cli.monitor import monitor_beside
+    from tidelog.cli.progress import TERMINAL
     from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
+    from tidelog.runtime.monitor_role import monitor_beside
 
     worker_settings = _worker_settings(
         queues,
@@ -319,7 +321,7 @@ async def up(
         ) as run,
     ):
         await first_connection.aclose()
-        async with nullcontext() if no_monitor else monitor_beside(app, port, after=is_up):
+        async with nullcontext() if no_monitor else monitor_beside(app, port, after=is_up, reporter=TERMINAL):
             await run(stop)
 
 

@@ -1,0 +1,29 @@
+"""Who has started Tidelog, and the errors of a wrong start."""
+
+from __future__ import annotations
+
+import getpass
+import os
+
+from tidelog_events.errors import TidelogError, install_hint
+
+
+class UsageError(TidelogError):
+    """An argument, an option or the application is wrong."""
+
+
+def missing_package(error: ModuleNotFoundError, extra: str) -> Exception:
+    """The error to raise if a package is not installed. A missing module of Tidelog itself is a bug."""
+    if error.name is None or error.name.partition(".")[0] == "tidelog":
+        return error
+    return UsageError(f"This command needs {error.name}, which is not installed. {install_hint(extra)}")
+
+
+def current_user() -> str:
+    """The default actor: `$USER`, or the name or number of the account."""
+    if name := os.environ.get("USER"):
+        return name
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # an account without a name, as in many containers
+        return f"uid-{os.getuid()}"
