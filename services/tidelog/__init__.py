@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.handler.strict_context import StrictContext
     from tidelog.handler.topics import Sink, Source
-    from tidelog.in_process import running
+    from tidelog.in_process import ProcessHealth, health, running
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.retry import Retry
@@ -141,6 +141,7 @@ __all__ = [
     "ObserverContext",
     "OutputRecord",
     "PayloadTooLarge",
+    "ProcessHealth",
     "ProjectionBehind",
     "Reason",
     "ReasonCode",
@@ -186,6 +187,7 @@ __all__ = [
     "current_job",
     "daily",
     "every",
+    "health",
     "monthly",
     "returning",
     "running",

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from typing import Any, Final, TypedDict, Unpack
+from weakref import WeakKeyDictionary
 
 from tidelog.app import App, overriding_client
 from tidelog.client.client import Client
 from tidelog.handler.signature import DefinitionError
 from tidelog.roles.worker.settings import WorkerSettings
-from tidelog.runtime.roles import OpenRole
-from tidelog.util.clock import Backoff, pause
+from tidelog.runtime.health import ProcessHealth, RoleWatch
+
+__all__ = ["ProcessHealth", "WorkerOptions", "health", "running"]
 
 _logger: Final = logging.getLogger("tidelog")
 
 _NEED_A_SUPERVISOR: Final = ("processes", "supervise", "hard_timeout", "max_jobs", "max_memory", "reload")
-_LONGEST_PAUSE: Final = 30.0
+_watches: Final[WeakKeyDictionary[App, list[RoleWatch]]] = WeakKeyDictionary()
 
 
 class WorkerOptions(TypedDict, total=False):
@@ -43,6 +43,7 @@ async def running(
     only_worker: bool = False,
     port: int | None = None,
     prune_schedules: bool = False,
+    metrics: bool | int | str = False,
     **options: Unpack[WorkerOptions],
 ) -> AsyncIterator[Client]:
     """Run what `tidelog up` runs while the block runs, for example in the lifespan of a web application.
@@ -61,6 +62,8 @@ async def running(
         only_worker: run no engine, projector or observer, and create nothing, as `tidelog worker` does.
         port: serve the dashboard on this port of 127.0.0.1. By default, no port is opened.
         prune_schedules: delete the schedules that this application has created but no longer declares.
+        metrics: collect the metrics of the roles in the registry of `prometheus_client`. With a port, or a
+            range such as `"0.0.0.0:9464-9467"`, each process also serves them on a free one of these ports.
         options: `queues`, `weights`, `concurrency`, `prefetch`, `lease_seconds`, `grace_seconds` and
             `quarantine_after`, as the options of `tidelog worker`.
 
@@ -75,31 +78,33 @@ async def running(
         yield client
         return
     # Only now, because clients and tests also work on systems on which the roles cannot be imported.
-    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles, preparing
-    from tidelog.runtime.stopping import StopRequest
-    from tidelog.runtime.worker_role import open_worker
+    from tidelog.runtime.guest import Guest
 
-    settings = replace(settings, max_hanging=MAX_HANGING)
-    opening = open_worker if only_worker else open_all_roles
-    async with AsyncExitStack() as stack:
-        if not only_worker:
-            from tidelog.runtime.initialising import initialise
+    guest = Guest(app, settings, only_worker, port, prune_schedules, metrics)
+    async with _in_own_task(guest.open()) as client:
+        watches = _watches.setdefault(app, [])
+        watches.append(guest.watch)
+        try:
+            yield client
+        finally:
+            watches.remove(guest.watch)
 
-            await stack.enter_async_context(preparing(app))
-            await initialise(app.settings, is_implicit=True)
-        client = await stack.enter_async_context(app.client())
-        await stack.enter_async_context(
-            _kept_running(
-                lambda: opening(
-                    app, settings, StopRequest(), prune=prune_schedules, metrics_enabled=False, give_up=None
-                )
-            )
-        )
-        if port is not None:
-            from tidelog.runtime.monitor_role import monitor_beside
 
-            await stack.enter_async_context(monitor_beside(app, port, owns_logging=False))
-        yield client
+def health(app: App) -> ProcessHealth:
+    """Whether `running(app)` runs jobs in this process, and why not, for the application's health check.
+
+    It returns at once, in any thread. While a test harness has the application, it reports no problem.
+
+    Example:
+        ```python
+        async with running(app):
+            print(health(app).problems)
+        ```
+    """
+    if overriding_client(app) is not None:
+        return ProcessHealth(runs_jobs=True, problems={})
+    watches = _watches.get(app) or [RoleWatch(failures={"worker": "No block of running(app) is open."})]
+    return RoleWatch(others=[each.problems for each in watches]).health()
 
 
 def _worker_settings(options: dict[str, Any]) -> WorkerSettings:
@@ -110,46 +115,44 @@ def _worker_settings(options: dict[str, Any]) -> WorkerSettings:
             f"{name} needs a supervisor that may end the process, so it cannot be used inside an application."
             " Run `tidelog worker` with this option, as a process of its own."
         )
+    if options.get("queues") is not None and not options["queues"] and options.get("weights") is None:
+        _logger.warning(
+            "queues is empty, so this worker serves all queues. To run no jobs in this process, use "
+            "app.client(), and run `tidelog up` beside it."
+        )
     return WorkerSettings(**options)
 
 
 @asynccontextmanager
-async def _kept_running(open_role: OpenRole) -> AsyncIterator[None]:
-    """Run a role while the block runs. Raises the errors of its first start and of its stop.
+async def _in_own_task(roles: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
+    """Enter and leave `roles` in a task that no exception of the block reaches, so they stop gracefully.
 
-    Other errors only restart it, because a web server continues even if its lifespan has failed.
+    A cancellation during their start or their stop hurries that task once. anyio repeats its cancellations,
+    which would otherwise interrupt each step of the clean-up.
     """
-    stop, has_started = asyncio.Event(), asyncio.Event()
+    opened: asyncio.Future[Client] = asyncio.Future()
+    leave = asyncio.Event()
 
     async def run() -> None:
-        backoff = Backoff(1.0, _LONGEST_PAUSE)
-        while not stop.is_set():
-            began = time.monotonic()
-            try:
-                async with open_role() as role:
-                    has_started.set()
-                    await role(stop)
-            except Exception:
-                if stop.is_set() or not has_started.is_set():
-                    raise
-                if time.monotonic() - began > _LONGEST_PAUSE:
-                    backoff.reset()
-                seconds = backoff.take()
-                _logger.exception("Tidelog has failed and runs no jobs. It restarts in %.0f s.", seconds)
-                await pause(stop, seconds)
+        async with roles as client:
+            opened.set_result(client)
+            await leave.wait()
 
     task = asyncio.create_task(run(), name="tidelog")
-    task.add_done_callback(lambda _: has_started.set())
+    either: list[asyncio.Future[Any]] = [opened, task]
     try:
-        await has_started.wait()
-    except asyncio.CancelledError:
-        task.cancel()
-        await asyncio.wait([task])
-        raise
-    try:
-        if task.done():
-            task.result()
-        yield
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if opened.done():
+            yield opened.result()
     finally:
-        stop.set()
-        await task
+        leave.set()
+        is_hurried, cancellation = not opened.done() and task.cancel(), None
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                is_hurried, cancellation = is_hurried or task.cancel(), error
+        if not (is_hurried and task.cancelled()):
+            task.result()
+        if cancellation is not None:
+            raise cancellation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import asyncpg
@@ -18,6 +18,12 @@ from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.jit import PooledConnection
+from tidelog_projections.postgres.sparing import (
+    SPARING_CONNECTIONS,
+    SPARING_IDLE_SECONDS,
+    Turns,
+    turns_if_sparing,
+)
 
 if TYPE_CHECKING:
     from asyncpg.pool import PoolConnectionProxy
@@ -29,6 +35,7 @@ SCHEMA: Final = "tidelog"
 _CONNECT_SECONDS: Final = 10.0
 STATEMENT_SECONDS: Final = 60.0
 _CLOSE_SECONDS: Final = 5.0
+_IDLE_SECONDS: Final = 300.0
 _FIRST_DELAY: Final = 0.05
 _LAST_DELAY: Final = 1.0
 _POSTGRES_EPOCH: Final = 946_684_800_000_000
@@ -42,9 +49,13 @@ class Postgres:
 
     Args:
         retry_seconds: how long to retry after a lost connection, before `ProjectionUnavailable`.
+        turns: those of a sparing pool.
     """
 
-    def __init__(self, pool: Pool, connector: Connector, *, retry_seconds: float) -> None:
+    def __init__(
+        self, pool: Pool, connector: Connector, *, retry_seconds: float, turns: Turns | None = None
+    ) -> None:
+        self._turn = nullcontext if turns is None else turns.take
         self._pool = pool
         self.connector = connector
         self.address = connector.address.shown
@@ -80,10 +91,12 @@ class Postgres:
             else:  # a plan that was kept from a quiet time would scan the tables during a burst
                 await connection.execute("SET plan_cache_mode = force_custom_plan")
 
+        turns = turns_if_sparing()
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
             min_size=0,
-            max_size=max_connections,
+            max_size=min(max_connections, SPARING_CONNECTIONS) if turns else max_connections,
+            max_inactive_connection_lifetime=SPARING_IDLE_SECONDS if turns else _IDLE_SECONDS,
             connect=connector.connect,
             init=set_up,
             reset=_keep_session,
@@ -99,7 +112,7 @@ class Postgres:
             if isinstance(error, ERRORS):
                 raise _unavailable(connector.address.shown, error) from error
             raise
-        return cls(pool, connector, retry_seconds=retry_seconds)
+        return cls(pool, connector, retry_seconds=retry_seconds, turns=turns)
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work` on a connection. If the connection is lost, run it again on another one.
@@ -114,7 +127,7 @@ class Postgres:
 
         async def attempt() -> T:
             with self.connector.watching():
-                async with self._acquire() as connection:
+                async with self._turn(), self._acquire() as connection:
                     return await work(connection)
 
         try:
@@ -127,7 +140,7 @@ class Postgres:
         """Lend a connection for work that is not idempotent. Raises as `run` does, but never retries."""
         try:
             with self.connector.watching():
-                async with self._acquire() as connection:
+                async with self._turn(), self._acquire() as connection:
                     yield connection
         except ERRORS as error:
             raise self._explained(error) from error

@@ -1,4 +1,4 @@
-"""Who holds a lock or an old snapshot in Postgres. These queries need no rights, and wait for no table."""
+"""Who holds locks, old snapshots or connections. These queries need no rights, and wait for no table."""
 
 from __future__ import annotations
 
@@ -43,6 +43,26 @@ SELECT {_SESSION}, {_END_SESSION}, seconds FROM ends JOIN pg_stat_activity a USI
 UNION ALL
 SELECT 'a transaction in pg_prepared_xacts', 'ROLLBACK PREPARED', seconds FROM ends WHERE pid = 0
 """
+# Tidelog's newest sessions may be those of the command that asks.
+_TIGHTEST_LIMIT: Final = f"""
+WITH used AS (
+    SELECT datid, usename FROM pg_stat_activity WHERE datid IS NOT NULL AND usesysid IS NOT NULL AND (
+        application_name = current_setting('application_name')
+            AND backend_start > now() - make_interval(secs => $1)
+    ) IS NOT TRUE
+)
+SELECT * FROM (
+    SELECT 'max_connections', (SELECT count(*) FROM used), current_setting('max_connections')::int
+        - current_setting('superuser_reserved_connections')::int
+        - coalesce(current_setting('reserved_connections', true)::int, 0)
+    UNION ALL
+    SELECT 'the role''s CONNECTION LIMIT', (SELECT count(*) FROM used WHERE usename = rolname), rolconnlimit
+    FROM pg_roles WHERE rolname = session_user
+    UNION ALL
+    SELECT 'the database''s CONNECTION LIMIT', (SELECT count(*) FROM used WHERE datid = d.oid), datconnlimit
+    FROM pg_database d WHERE d.oid = {_HERE}
+) AS limits (name, used, allowed) WHERE allowed > 0 ORDER BY used::float8 / allowed DESC LIMIT 1
+"""
 # A transaction that has written holds back every new snapshot of the server, so it comes before those.
 # Only privileged roles see when the transactions of others began, but all see their age in transactions.
 _OLDEST_SNAPSHOT: Final = f"""
@@ -82,3 +102,12 @@ async def oldest_snapshot(
     """
     row = await connection.fetchrow(_OLDEST_SNAPSHOT, seconds, transactions)
     return None if row is None else (row["holder"], row["remedy"], row["age"])
+
+
+async def tightest_limit(connection: Connection, own_seconds: float) -> tuple[str, int, int]:
+    """The name of the nearest limit on connections, how many are open, and how many it allows.
+
+    Tidelog's sessions of the last `own_seconds` do not count.
+    """
+    ((name, used, allowed),) = await connection.fetch(_TIGHTEST_LIMIT, own_seconds)
+    return name, used, allowed

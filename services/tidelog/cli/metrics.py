@@ -9,12 +9,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Final, TypeAlias
-from urllib.parse import urlsplit
 
 import typer
 
 from tidelog.cli.exits import UsageError
-from tidelog.runtime.usage import missing_package
+from tidelog.runtime.usage import host_and_port, missing_package
 
 _logger = logging.getLogger("tidelog.cli")
 
@@ -48,7 +47,9 @@ def serve_metrics(address: str | None, role: str, *, processes: Path | None = No
     """
     if address is None:
         return False
-    host, port = _host_and_port(address)
+    if (found := host_and_port(address)) is None:
+        raise UsageError(f"--metrics is {address!r}; write [HOST:]PORT, for example {DEFAULT_ADDRESS}.")
+    host, port = found
     try:
         from tidelog.metrics import serving
     except ModuleNotFoundError as error:
@@ -85,13 +86,3 @@ def metrics_of_children(address: str | None, role: str) -> Iterator[Path | None]
     with TemporaryDirectory(prefix="tidelog-metrics-") as folder:
         serve_metrics(address, role, processes=Path(folder))
         yield Path(folder)
-
-
-def _host_and_port(address: str) -> tuple[str, int]:
-    try:
-        parts = urlsplit(f"//{address if ':' in address else f':{address}'}")
-        if parts.port is not None and parts.netloc and not parts.path:
-            return parts.hostname or "127.0.0.1", parts.port
-    except ValueError:
-        pass  # the port is no number, or too large
-    raise UsageError(f"--metrics is {address!r}; write [HOST:]PORT, for example {DEFAULT_ADDRESS}.")

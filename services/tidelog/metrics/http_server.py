@@ -6,6 +6,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from socketserver import ThreadingMixIn
 from typing import Any, Final
@@ -19,11 +20,17 @@ _REQUEST_SECONDS: Final = 5.0
 _RESPONSE_SECONDS: Final = 30.0
 
 
-def start_server(host: str, port: int, app: WSGIApplication) -> None:
-    """Serve until the process ends. Raises `OSError` if the address cannot be used."""
+def start_server(host: str, port: int, app: WSGIApplication) -> Callable[[], None]:
+    """Serve until the returned function is called. Raises `OSError` if the address cannot be used."""
     server = _BoundedServer(host, port)
     server.set_app(app)
     threading.Thread(target=server.serve_forever, daemon=True).start()
+
+    def stop() -> None:
+        server.shutdown()
+        server.server_close()
+
+    return stop
 
 
 class _Handler(WSGIRequestHandler):

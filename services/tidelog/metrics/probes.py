@@ -12,7 +12,7 @@ import os
 import struct
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
@@ -21,6 +21,7 @@ from typing import Final, TypeAlias
 
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
+from tidelog_events.errors import TidelogError
 
 HUNG_SECONDS: Final = 60.0
 """A loop hangs if it has not turned for this long. By then its partitions or leases have gone to others."""
@@ -42,16 +43,25 @@ class Probe:
 
     Attributes:
         turned_at: when its loop last turned, by the monotonic clock. Infinite while it does not run.
+        error: why its last check has failed, if a service was the cause.
     """
 
     name: str
     turned_at: float = inf
     is_ready: bool = False
+    error: str = ""
 
     @property
     def hangs(self) -> bool:
         """Whether the role's loop has stopped turning."""
         return time.monotonic() - self.turned_at > HUNG_SECONDS
+
+    @property
+    def problem(self) -> str:
+        """Why the role cannot work, or an empty string."""
+        if self.hangs:
+            return "Its event loop hangs."
+        return "" if self.is_ready else self.error or "It is starting or stopping."
 
     async def run(self, check: Check) -> None:
         """Keep the state up to date until cancelled. Call this on the role's loop."""
@@ -68,13 +78,30 @@ class Probe:
         while True:
             try:
                 async with asyncio.timeout(_CHECK_SECONDS):
-                    self.is_ready = await check()
-            except Exception:  # noqa: BLE001  the role meets the same error, and logs it
+                    self.is_ready, self.error = await check(), ""
+            except Exception as error:  # noqa: BLE001  the role meets the same error, and logs it
+                self.error = str(error) if isinstance(error, TidelogError) else "The log does not respond."
                 self.is_ready = False
             await asyncio.sleep(_CHECK_SECONDS if self.is_ready else _RETRY_SECONDS)
 
 
 _PROBES: Final[list[Probe]] = []
+_GUESTS: Final[list[Callable[[], Iterable[str]]]] = []
+
+
+@contextmanager
+def answering_for(failing_roles: Callable[[], Iterable[str]]) -> Iterator[None]:
+    """During the block, also answer for the roles of `running`, which fail without ending the process."""
+    _GUESTS.append(failing_roles)
+    try:
+        yield
+    finally:
+        _GUESTS.remove(failing_roles)
+
+
+def unready_guests() -> list[str]:
+    """The reasons from `answering_for`. They also fail the `/readyz` of a dashboard in this process."""
+    return [f"{name} is not ready" for failing_roles in tuple(_GUESTS) for name in failing_roles()]
 
 
 @contextmanager
@@ -120,7 +147,7 @@ def unready(processes: Path | None) -> list[str]:
     waiting = [f"{probe.name} is not ready" for probe in probes if probe.hangs or not probe.is_ready]
     if processes is not None and len(waiting) < len(probes):
         return []
-    return waiting if probes else ["no role runs"]
+    return unready_guests() or (waiting if probes else ["no role runs"])
 
 
 def report_to_parent(file: Path) -> None:

@@ -188,12 +188,17 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
         OSError: the address cannot be used.
     """
     disable_created_metrics()  # they would add two time series to each histogram
+    _ROLES.role = role  # the application may have imported the dashboard, which names a role too
+    listen(host, port, processes)
+
+
+def listen(host: str, port: int, processes: Path | None = None) -> Callable[[], None]:
+    """As `serve`, but without changing the application's metrics. Returns a function that stops it."""
     registry = REGISTRY
     if processes is not None:
         registry = CollectorRegistry()
         registry.register(_ROLES)
         MultiProcessCollector(registry, str(processes))
-    _ROLES.role = role  # the application may have imported the dashboard, which names a role too
     metrics = make_wsgi_app(registry)
 
     def respond(environ: WSGIEnvironment, start_response: StartResponse) -> Any:
@@ -207,7 +212,7 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
         )
         return ["".join(f"{line}\n" for line in problems or ["ok"]).encode()]
 
-    start_server(host, port, respond)
+    return start_server(host, port, respond)
 
 
 def count_for_parent(file: Path) -> None:

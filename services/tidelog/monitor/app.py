@@ -20,6 +20,7 @@ from starlette.routing import Route
 
 from tidelog.admin.check.report import Application
 from tidelog.encryption import Encryption
+from tidelog.metrics.probes import unready_guests
 from tidelog.metrics.serving import CONTENT_TYPE, latest
 from tidelog.monitor import pages  # noqa: F401  they add their routes
 from tidelog.monitor.api import V1
@@ -38,6 +39,7 @@ from tidelog.monitor.static import serve_static
 from tidelog.monitor.streams import Streams
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError, install_hint
+from tidelog_projections.postgres.embedded import embedded_folder
 
 if TYPE_CHECKING:
     from tidelog.monitor.security.jwt_verifier import JwtVerifier
@@ -68,7 +70,8 @@ def monitor_app(
     It connects at the first request. The `lifespan` closes the connections.
 
     Args:
-        settings: the installation's settings. By default they come from the environment and `tidelog.toml`.
+        settings: the installation's settings. By default they come from the environment and `tidelog.toml`,
+            or from `application` if those lead to no database.
         authorize: takes the request and returns an `Access`, such as `Access.of("ann", "view requeue")`, or
             None if nobody is signed in. May be async. Without it, or if it returns None, users sign in with a
             token. For scripts with a token of your application, pass `channel="api"` too: then they need no
@@ -83,7 +86,7 @@ def monitor_app(
         SettingsError: a setting is wrong.
         MonitorError: the file with tokens is malformed, or a package is missing.
     """
-    settings = settings or Settings()
+    settings = settings or _default_settings(application)
     access_file = AccessFile(settings.monitor_access)
     rules = access_file.rules()  # creates the file, or raises if it is malformed
     if rules.tokens and allows_anonymous(settings, is_local=is_local):
@@ -145,6 +148,15 @@ def monitor_app(
     return app
 
 
+def _default_settings(application: Application | None) -> Settings:
+    """The environment comes first, because it may give the dashboard a database role of its own."""
+    settings = Settings()
+    folder = embedded_folder(settings.postgres)
+    if application is None or {"log", "postgres"} & settings.model_fields_set or (folder and folder.exists()):
+        return settings
+    return getattr(application, "settings", settings)
+
+
 def _jwt_verifier(settings: Settings) -> JwtVerifier | None:
     if settings.monitor_jwt_keys is None:
         return None
@@ -184,6 +196,8 @@ async def _healthz(_request: Request) -> Response:
 async def _readyz(request: Request) -> Response:
     """Whether the log and Postgres respond. Without details, because anybody may ask."""
     connections: Connections = request.app.state.connections
+    if unready_guests():
+        return Response("not ready\n", 503, media_type="text/plain")
     try:
         async with asyncio.timeout(_READY_SECONDS):
             await connections.respond()

@@ -13,6 +13,7 @@ from starlette.responses import StreamingResponse
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.gate import visit_of
 from tidelog.util.clock import pause
+from tidelog.util.web_server import server_is_stopping
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator
@@ -28,6 +29,7 @@ STREAM_SECONDS: Final = 300.0
 """How long a stream lasts. The client then connects again."""
 _CHECK_SECONDS: Final = 2.0
 """The interval between two checks of a stream's access, and the timeout of each."""
+_STOP_CHECK_SECONDS: Final = 0.1
 
 
 class Streams:
@@ -40,6 +42,7 @@ class Streams:
     def __init__(self) -> None:
         self._open: Counter[str] = Counter()
         self.closed = asyncio.Event()
+        self._timer: asyncio.Handle | None = None
 
     def check_room(self, user: str) -> None:
         """Raise `Problem` unless the user may open another stream."""
@@ -56,10 +59,21 @@ class Streams:
         """Count a stream while it is open. Raises as `check_room`."""
         self.check_room(user)
         self._open[user] += 1
+        if self._timer is None:
+            self._watch_server()
         try:
             yield
         finally:
             self._open -= Counter({user: 1})
+            if not self._open and self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+
+    def _watch_server(self) -> None:
+        """A server ends the lifespan only after its last response, so it would wait for the streams."""
+        if server_is_stopping():
+            self.closed.set()
+        self._timer = asyncio.get_running_loop().call_later(_STOP_CHECK_SECONDS, self._watch_server)
 
 
 class EventStream(StreamingResponse):

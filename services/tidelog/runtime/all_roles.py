@@ -1,4 +1,4 @@
-"""Opens all roles of an application in one process, for `tidelog up` and `tidelog.running`."""
+"""Opens all roles of an application in one process, for `tidelog up`."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from tidelog.runtime.engine_role import open_engine
 from tidelog.runtime.observer_role import open_observers, select_observers
 from tidelog.runtime.projector_role import open_projector
 from tidelog.runtime.roles import OpenRole, Role, on_own_loop, run_roles
+from tidelog.runtime.start_warnings import warn_of_few_connections
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.topic_role import check_all_can_run
 from tidelog.runtime.worker_role import open_worker
 from tidelog.util.clock import unless_stopped
+from tidelog.util.together import meanwhile
 from tidelog_projections.postgres.embedded import embedded_folder
 
 MAX_HANGING: Final = 1_000
@@ -82,6 +84,7 @@ async def open_all_roles(
             metrics_enabled=metrics_enabled,
             entered=lifespan,
         ) as work,
+        meanwhile(warn_of_few_connections(settings)),
     ):
         shared.state = lifespan.state
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from tidelog.inspection.transactions import TransactionWatch
-from tidelog.metrics.probes import log_responds, probed
+from tidelog.metrics.probes import Probe, log_responds, probed
 from tidelog.roles.engine import Engine, ProcessorSettings
 from tidelog.roles.engine.metrics import EngineMetrics, read_transactions
 from tidelog.runtime.connections import open_log
@@ -61,6 +61,7 @@ async def open_engine(
     metrics_enabled: bool,
     exempt_jobs: bool = False,
     on_ready: Callable[[], object] | None = None,
+    probe: Probe | None = None,
 ) -> AsyncIterator[Role]:
     """Open an engine.
 
@@ -69,6 +70,7 @@ async def open_engine(
         metrics_enabled: whether anybody reads its metrics.
         exempt_jobs: whether to exempt jobs from garbage collection: only for processes without handlers.
         on_ready: called once, when the engine first serves all of its partitions, or has none yet.
+        probe: learns whether the engine is at work, even without metrics.
 
     Raises:
         SettingsError: the store cannot be written.
@@ -88,6 +90,12 @@ async def open_engine(
         )
         if on_ready is not None:
             stack.callback(asyncio.create_task(_report_ready(engine, on_ready)).cancel)
+
+        async def is_at_work() -> bool:
+            return await log_responds(log, settings.topics) and engine.is_at_work
+
+        if probe is not None:
+            await stack.enter_async_context(meanwhile(probe.run(is_at_work)))
         watch = TransactionWatch(log, settings.topics)
         if log.is_shared:
             await stack.enter_async_context(meanwhile(watch.run()))

@@ -1,9 +1,11 @@
-"""Who has started Tidelog, and the errors of a wrong start."""
+"""What the command line and `tidelog.running` both need to read their arguments."""
 
 from __future__ import annotations
 
 import getpass
 import os
+from contextlib import suppress
+from urllib.parse import urlsplit
 
 from tidelog_events.errors import TidelogError, install_hint
 
@@ -17,6 +19,15 @@ def missing_package(error: ModuleNotFoundError, extra: str) -> Exception:
     if error.name is None or error.name.partition(".")[0] == "tidelog":
         return error
     return UsageError(f"This command needs {error.name}, which is not installed. {install_hint(extra)}")
+
+
+def host_and_port(address: str) -> tuple[str, int] | None:
+    """Read `[HOST:]PORT`. None if it is malformed."""
+    with suppress(ValueError):  # the port is no number, or too large
+        parts = urlsplit(f"//{address if ':' in address else f':{address}'}")
+        if parts.port is not None and parts.netloc and not parts.path:
+            return parts.hostname or "127.0.0.1", parts.port
+    return None
 
 
 def current_user() -> str:

@@ -44,6 +44,7 @@ async def open_worker(
     lifeline: int | None = None,
     limits: WorkerLimits = NO_LIMITS,
     entered: Lifespan | None = None,
+    probe: Probe | None = None,
 ) -> AsyncIterator[Role]:
     """Open a worker on this event loop, with the application's lifespan and its declared schedules.
 
@@ -58,13 +59,14 @@ async def open_worker(
         lifeline: the socket on which the parent process learns that the worker is ready.
         limits: when the worker retires.
         entered: the lifespan, if the caller enters and leaves it.
+        probe: answers for the worker, even without metrics.
     """
 
-    metrics = probe = None
+    metrics = None
     if metrics_enabled:
         from tidelog.roles.worker.metrics import WorkerMetrics
 
-        metrics, probe = WorkerMetrics(settings.concurrency), Probe("worker")
+        metrics, probe = WorkerMetrics(settings.concurrency), probe or Probe("worker")
     app_settings = app.settings
     async with open_log(app_settings) as log:
         await require_topics(log, app_settings, reads_state=False)
@@ -111,7 +113,10 @@ async def open_worker(
             if entered is None:
                 await lifespan.leave()
 
-        with nullcontext() if probe is None else expected(probe), watch_for_stop(lambda: stop.was_signalled):
+        with (
+            expected(probe) if probe and metrics else nullcontext(),
+            watch_for_stop(lambda: stop.was_signalled),
+        ):
             yield work
 
 

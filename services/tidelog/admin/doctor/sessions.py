@@ -1,8 +1,9 @@
-"""Other users of Postgres: those whose locks stop Tidelog, and those whose snapshots stop vacuum."""
+"""Other users of Postgres: their locks may stop Tidelog, their snapshots vacuum, and their number both."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from typing import Final
 
@@ -19,12 +20,14 @@ _WAIT_SECONDS: Final = 3.0
 _SNAPSHOT_SECONDS: Final = 3_600
 _SNAPSHOT_TRANSACTIONS: Final = 100_000
 _TIMEOUT_SECONDS: Final = 10.0
+_FULL_SHARE: Final = 0.8
 _RUNBOOK: Final = "docs/production.md#for-the-databases-administrator"
 
 
 async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Finding]:
     """The warnings for one database. If it does not answer, other checks report that."""
     findings: list[Finding] = []
+    began = time.monotonic()
     with suppress(TidelogError, TimeoutError):
         async with (
             asyncio.timeout(_TIMEOUT_SECONDS),
@@ -38,7 +41,18 @@ async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Find
                 holder, statement, age = found
                 problem = f"{holder} holds an old snapshot, so vacuum is {age:,} transactions behind"
                 findings.append(_warning(f"{tables.address}: {problem}", statement))
+            findings += await check_connections(tables, time.monotonic() - began + 0.1)
     return findings
+
+
+async def check_connections(tables: Projection, own_seconds: float = 0.0) -> list[Finding]:
+    """Warn if Postgres will soon refuse connections. Tidelog's own of the last seconds do not count."""
+    name, used, allowed = await tables.read(holders.tightest_limit, own_seconds)
+    if used < _FULL_SHARE * allowed:
+        return []
+    message = f"{tables.address}: {used} of the {allowed} connections that {name} allows are in use"
+    advice = f"Raise {name}, run fewer processes, or make the pools of your application smaller."
+    return [Finding(POSTGRES, Health.WARNING, message, advice, runbook="docs/production.md#postgres")]
 
 
 def _warning(message: str, remedy: str | None) -> Finding:

@@ -29,6 +29,7 @@ from tidelog_projections.postgres.connector import Connector, belongs_to_connect
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 from tidelog_projections.postgres.jit import without_jit
 from tidelog_projections.postgres.migration import Schema, upgrade
+from tidelog_projections.postgres.sparing import SPARING_CONNECTIONS, SPARING_IDLE_SECONDS, turns_if_sparing
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -138,7 +139,11 @@ class Session:
         self.traffic = Traffic()
         self._purpose = purpose
         self._connector = connector
-        self._places = asyncio.Semaphore(_MAX_CONNECTIONS)
+        self._turns = turns_if_sparing()
+        self._size = SPARING_CONNECTIONS - (listener is not None) if self._turns else _MAX_CONNECTIONS
+        self._places = asyncio.Semaphore(self._size)
+        self._listener_is_taken = False
+        """Whether a statement runs on the listener. Notifications take its lock only for a moment."""
         self._connections: set[Connection] = set()
         """All connections except the listener."""
         self._free: list[Connection] = []
@@ -302,8 +307,22 @@ class Session:
             LogError: Postgres rejected it, and it was rolled back.
             OutcomeUnknown: the connection was lost, or was silent for `timeout` seconds.
         """
+        if self._turns is None:
+            return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
+        async with self._turns.take():
+            if self._listener_is_taken or not self._has_listener:
+                return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
+            self._listener_is_taken = True
+            try:
+                return await self._run_on(self._listener, work, timeout)
+            finally:
+                self._listener_is_taken = False
+
+    async def _run_on(
+        self, listener: Connection | None, work: Callable[[Connection], Awaitable[T]], timeout: float
+    ) -> T:
+        """Do the work on the listener, or without it on another connection."""
         self.check_open()
-        listener = self._choose_listener(is_short=is_short)
         has_begun = False
         try:
             async with (
@@ -331,7 +350,7 @@ class Session:
         except ERRORS as error:
             if not has_begun and isinstance(error, asyncpg.TooManyConnectionsError) and self._has_listener:
                 self._full_until = time.monotonic() + _FULL_SECONDS
-                return await self.run_once(work, timeout=timeout, is_short=is_short)
+                return await self._run_on(self._choose_listener(is_short=False), work, timeout)
             if not has_begun or (_is_rolled_back(error) and is_transient(error)):
                 raise _unavailable(self.address, self._purpose, error, timeout) from error
             reason = _reason(error, timeout)
@@ -396,7 +415,8 @@ class Session:
         del self._free[: self._unused]
         self._unused = len(self._free)
         loop = asyncio.get_running_loop()
-        self._closing = loop.call_later(_IDLE_SECONDS, self._close_unused) if self._free else None
+        seconds = SPARING_IDLE_SECONDS if self._turns else _IDLE_SECONDS
+        self._closing = loop.call_later(seconds, self._close_unused) if self._free else None
 
     # Notifications
 
@@ -540,7 +560,7 @@ class Session:
             with suppress(TimeoutError):
                 # Waits for the statements that are running.
                 async with asyncio.timeout(_CLOSE_SECONDS), self._listener_lock:
-                    for _ in range(_MAX_CONNECTIONS):
+                    for _ in range(self._size):
                         await self._places.acquire()
         finally:
             self._is_closed = True

@@ -81,7 +81,7 @@ class Pump:
         policy: shares free slots over the queues.
         limits: when the worker retires.
         retries: the retry policies of the handlers, by wire name.
-        probe: answers for the worker. None without `--metrics`.
+        probe: answers for the worker, if anybody asks.
 
     Attributes:
         finished: done when the pump has ended. The result has the jobs whose handlers still run.

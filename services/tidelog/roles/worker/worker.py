@@ -56,7 +56,7 @@ class Worker:
         state: the `ctx.state` of handlers.
         metrics: counts attempts. None without `--metrics`.
         limits: when it retires.
-        probe: answers for the worker. None without `--metrics`.
+        probe: answers for the worker, if anybody asks.
 
     Raises:
         BadDispatch: there is no queue to serve, or a queue or weight is invalid.

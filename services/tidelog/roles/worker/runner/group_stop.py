@@ -5,6 +5,7 @@ systemd and Ctrl-C signal all processes at once. A signal concerns the whole pro
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import threading
 import time
@@ -12,6 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from subprocess import CalledProcessError
 from typing import Final
+
+from tidelog.util.web_server import server_is_stopping
 
 _EXIT_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """A shell adds 128 to the number of the signal that has ended its program."""
@@ -37,9 +40,17 @@ def is_group_stop(error: BaseException | None) -> bool:
     deadline = time.monotonic() + _SIGNAL_SECONDS
     while not any(was_signalled() for was_signalled in _watches):
         if threading.current_thread() is threading.main_thread() or time.monotonic() > deadline:
-            return False
+            return server_is_stopping()
         time.sleep(0.01)  # a signal handler cannot set an event, which takes a lock
     return True
+
+
+async def wait_for_group_stop(error: BaseException) -> None:
+    """Call this before `is_group_stop` on an event loop, where a web server needs a moment to stop."""
+    if _watches and _is_from_signal(error):
+        deadline = time.monotonic() + _SIGNAL_SECONDS
+        while time.monotonic() < deadline and not any(each() for each in _watches):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
 
 def _is_from_signal(error: BaseException | None) -> bool:

@@ -64,6 +64,7 @@ from tidelog.roles.worker.runner.attempt_codec import (
 from tidelog.roles.worker.runner.chunks import Chunks
 from tidelog.roles.worker.runner.endings import Endings, stopped_outcome
 from tidelog.roles.worker.runner.execution import EncryptedAttemptLog, HandlerExecutor, HandlerRun
+from tidelog.roles.worker.runner.group_stop import wait_for_group_stop
 from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.runner.step_host import WorkerStepHost
 from tidelog.roles.worker.runner.tracing import tracing_middleware
@@ -430,6 +431,7 @@ class Runner:
         except (UnroutableJob, StepChanged) as error:
             return self._endings.unroutable(run.grant, error)
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
+            await wait_for_group_stop(error)
             return self._endings.raised(run, error)
         return outcome
 
