@@ -332,3 +332,16 @@ async def test_keepalives_are_set_only_in_our_own_sessions(own_postgres):  # noq
         }.items():
             async with session(address) as connection:
                 assert tuple(await connection.fetchrow(show)) == expected
+
+
+async def test_a_copy_fails_if_its_connection_is_lost_while_the_send_buffer_is_full(dsn):
+    async with Proxy.running(dsn) as proxy, session(proxy.dsn) as connection:
+        await connection.execute("CREATE TEMPORARY TABLE copied (value text)")
+        proxy.rate = SLOW_LINK
+        rows = [("x" * 100_000,)] * 500
+        copying = asyncio.create_task(connection.copy_records_to_table("copied", records=rows))
+        transport = transport_of(connection)
+        await until(lambda: transport.get_write_buffer_size() > transport.get_write_buffer_limits()[1])
+        transport.abort()
+        await asyncio.wait([copying], timeout=10)
+        assert isinstance(copying.exception(), asyncpg.ConnectionDoesNotExistError)

@@ -81,6 +81,9 @@ async def open_connection(
             raise clearer from None
         raise
     _set_keepalives(connection, address.options)
+    # A COPY waits for room in the send buffer, and asyncpg does not wake it when the connection is lost.
+    protocol = transport_of(connection).get_protocol()
+    connection.add_termination_listener(lambda _: protocol.resume_writing())
     return connection
 
 

@@ -72,6 +72,7 @@ async def end_silent(connection: _Connection, lock: int | None = None, schema: s
         for pid, _ in await connection.fetch(_END, SILENCE_SECONDS, lock, schema):
             _logger.warning(
                 "Ended the session %d in Postgres, which held a lock for another process of Tidelog. That"
-                " process has been silent for %g s: it is frozen, or its host is gone.",
+                " process has been silent for %g s: it is frozen, its host is gone, or its network is"
+                " very slow.",
                 *(pid, SILENCE_SECONDS),
             )
