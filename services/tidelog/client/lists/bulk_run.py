@@ -144,8 +144,7 @@ class BulkRun:
         seen = 0
         while limit is None or seen < limit:
             size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
-            page = await self.access.page(filters, limit=size, after=selection.cursor)
-            page = JobPage(list(filter(action.applies_to, page.jobs)), page.after)
+            page = await self._page(filters, size, selection.cursor)
             seen += len(page.jobs)
             jobs = selection.select(page)
             if not self.dry_run:
@@ -160,6 +159,16 @@ class BulkRun:
             for start in range(0, len(left) or 1, MAX_PAGE):
                 end = start + MAX_PAGE
                 await act(left[start:end], is_reversed=False, is_complete=end >= len(left))
+
+    async def _page(self, filters: JobFilter, most: int, after: str | None) -> JobPage:
+        """The next jobs that the action applies to. A revive may have to pass many others."""
+        size = MAX_PAGE if self.action is REVIVE else most
+        while True:
+            page = await self.access.page(filters, limit=size, after=after)
+            places = [place for place, job in enumerate(page.jobs) if self.action.applies_to(job)]
+            if len(places) <= most:
+                return JobPage([page.jobs[place] for place in places], page.after)
+            size = places[most]
 
     async def _send(self, jobs: Sequence[JobSummary], *, is_reversed: bool = False) -> list[Result]:
         if self.action.command is None:
