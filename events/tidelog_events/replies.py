@@ -209,7 +209,8 @@ class ClaimReply(Reply):
     """The granted jobs, if any. If `more` is true, another reply with the same `command_id` follows.
 
     If `more_due` is true, another claim would be granted jobs immediately. If `needs_policies` is true, the
-    engine does not know the claim's `policies_id`: claim again, with the `policies`.
+    engine does not know the claim's `policies_id`: claim again, with the `policies`. If `held_back` is
+    true, jobs are due, but a limit of the queue has let the claim get none.
     """
 
     jobs: tuple[Grant, ...]
@@ -217,6 +218,7 @@ class ClaimReply(Reply):
     more_due: Literal[True] | None = None
     needs_policies: Literal[True] | None = None
     more: Literal[True] | None = None
+    held_back: Literal[True] | None = None
 
 
 class LeaseResult(Message):

@@ -94,6 +94,10 @@ ReloadOption = Annotated[
         "to their queues, without a grace time.",
     ),
 ]
+UntilEmptyOption = Annotated[
+    bool,
+    typer.Option("--until-empty", help="Exit with 0 once no job runs here, and none is due in the queues."),
+]
 DashboardPortOption = Annotated[
     int | None,
     typer.Option(
@@ -185,6 +189,7 @@ async def worker(
     grace_seconds: GraceOption = 30.0,
     quarantine_after: QuarantineOption = 600.0,
     prune_schedules: PruneOption = False,
+    until_empty: UntilEmptyOption = False,
     reload: ReloadOption = False,
     metrics: MetricsOption = None,
     metrics_file: MetricsFileOption = None,
@@ -226,6 +231,7 @@ async def worker(
                     on_message=lambda message: send_reports(app.settings, message),
                     metrics_folder=folder,
                     watch=partial(watch_worker, app, lease_seconds) if hard_timeout else None,
+                    may_finish=until_empty,
                 )
         return
     if processes == 1:
@@ -245,7 +251,7 @@ async def worker(
                     give_up=_exit_at_once,
                     metrics_enabled=metrics_enabled,
                     lifeline=lifeline,
-                    limits=WorkerLimits(max_jobs, max_memory, hard_timeout),
+                    limits=WorkerLimits(max_jobs, max_memory, hard_timeout, until_empty),
                 ),
                 stop,
             )
@@ -267,6 +273,7 @@ async def up(
         bool, typer.Option("--no-monitor", help="Run without the dashboard and the HTTP API.")
     ] = False,
     port: DashboardPortOption = None,
+    until_empty: UntilEmptyOption = False,
     reload: ReloadOption = False,
     metrics: MetricsOption = None,
     lifeline: LifelineOption = None,
@@ -285,6 +292,7 @@ async def up(
         await _run_and_reload("up", options, lifeline)
         return
     from tidelog.cli.progress import TERMINAL
+    from tidelog.roles.worker.settings import WorkerLimits
     from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
     from tidelog.runtime.monitor_role import monitor_beside
 
@@ -317,6 +325,7 @@ async def up(
             prune=prune_schedules,
             metrics_enabled=metrics_enabled,
             give_up=_exit_at_once,
+            limits=WorkerLimits(until_empty=until_empty),
             before_work=announce,
         ) as run,
     ):
@@ -347,6 +356,8 @@ def _command_line(role: str, options: Mapping[str, object]) -> list[str]:
 
 
 async def _run_and_reload(role: str, options: Mapping[str, object], lifeline: int | None) -> None:
+    if options["until_empty"]:
+        raise UsageError("Use either --reload or --until-empty, not both.")
     try:
         from tidelog.runtime.reloader import run_and_reload
     except ModuleNotFoundError as error:

@@ -12,7 +12,7 @@ from tidelog.app import App
 from tidelog.roles.observer.handlers import SharedLoop
 from tidelog.roles.worker.driver.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
-from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.engine_role import open_engine
 from tidelog.runtime.observer_role import open_observers, select_observers
@@ -50,6 +50,7 @@ async def open_all_roles(
     prune: bool,
     metrics_enabled: bool,
     give_up: Callable[[WorkerHangs], object] | None,
+    limits: WorkerLimits = NO_LIMITS,
     before_work: Callable[[asyncio.Event], Coroutine[None, None, None]] | None = None,
 ) -> AsyncIterator[Role]:
     """Open the worker on this event loop, which handlers may block, and each other role on its own.
@@ -82,6 +83,7 @@ async def open_all_roles(
             prune=prune,
             give_up=give_up,
             metrics_enabled=metrics_enabled,
+            limits=limits,
             entered=lifespan,
         ) as work,
         meanwhile(warn_of_few_connections(settings)),

@@ -176,6 +176,7 @@ async def keep_running(
     on_message: Callable[[bytes], Awaitable[None]],
     metrics_folder: Path | None = None,
     watch: Callable[[RoleProcess], Awaitable[bool]] | None = None,
+    may_finish: bool = False,
 ) -> None:
     """Run `count` processes of a role until `stop` is set, then stop them gracefully.
 
@@ -191,6 +192,7 @@ async def keep_running(
         on_message: gets the message of a process that has ended, if it has left one.
         metrics_folder: Prometheus's multiprocess directory; None without `--metrics`.
         watch: runs until a process has ended, and returns whether it has killed that process.
+        may_finish: whether a process that exits with 0 has done its work, and is not restarted.
 
     Raises:
         ProcessFailed: a process exited before it was ready.
@@ -225,7 +227,7 @@ async def keep_running(
             was_killed = watching is not None and await watching
             for file in role.files:
                 os.close(file)
-            if stop.is_set():
+            if stop.is_set() or (may_finish and was_ready and code == 0):
                 return
             if code >= 0 and not was_ready:
                 failed.append(code)

@@ -232,4 +232,6 @@ def _reply(
 ) -> None:
     next_due, is_due = queue.next_due(decision.now)
     fields = {"next_due": next_due, "more_due": is_due or None, "needs_policies": needs_policies or None}
+    if not (grants or is_due) and queue.has_unpaused_due_jobs(decision.now):
+        fields["held_back"] = True
     decision.reply_in_parts(command, ClaimReply, "jobs", grants, **fields)

@@ -230,6 +230,13 @@ class Queue:
         first = self._next_due_time()
         return None if first is None else max(first, now), False
 
+    def has_unpaused_due_jobs(self, now: Instant) -> bool:
+        """Whether a claim would get a job if the queue had no limits."""
+        if self.settings.paused:
+            return False
+        is_due = self._has_due_job(now) or self._has_blocked_jobs()
+        return is_due or (self.turns is not None and self.turns.next_token is not None)
+
     def unblock_next(self, key: str) -> None:
         """Let claims find the next blocked job of a concurrency key, if the key has room now.
 

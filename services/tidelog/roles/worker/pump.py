@@ -143,6 +143,7 @@ class Pump:
                 self._limits.jobs,
                 self._retries,
                 hard_timeout=self._limits.hard_timeout,
+                until_empty=self._limits.until_empty,
                 engines=runner.engines,
             )
             self._calls = CallQueue(asyncio.get_running_loop())

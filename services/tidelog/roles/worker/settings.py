@@ -125,11 +125,13 @@ class WorkerLimits:
             the limit from its start gets work done.
         hard_timeout: whether it ends at the first handler that hangs. It leaves the attempts whose handlers
             still run for its supervisor to report.
+        until_empty: whether it stops once it runs nothing and its queues have no due job.
     """
 
     jobs: int | None = None
     memory: int | None = None
     hard_timeout: bool = False
+    until_empty: bool = False
 
 
 NO_LIMITS: Final = WorkerLimits()

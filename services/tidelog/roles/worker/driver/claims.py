@@ -47,6 +47,9 @@ _EMPTY_BACKOFF_SECONDS = 0.1
 """The pause after a claim that got an empty reply immediately, as all do with `wait_seconds=0`."""
 _ERROR_BACKOFF_SECONDS = 0.5
 """The pause after a claim that was rejected, could not be sent, or was not allowed to wait for a job."""
+EMPTY_POLL_SECONDS = 0.1
+_EMPTY_POLLS = 5
+"""A queue is empty after so many polls without a job. In between, other partitions release its dependents."""
 
 
 @dataclass(slots=True)
@@ -58,6 +61,7 @@ class _Queue:
     is_polled: bool = False
     claimed_at: float = -inf
     retry_at: float = -inf
+    empty_polls: int = 0
 
 
 @dataclass(slots=True)
@@ -132,6 +136,12 @@ class Claims:
         """Whether a claim waits for its reply."""
         return not all(claim.is_abandoned for claim in self._open.values())
 
+    def have_run_dry(self, *, is_busy: bool) -> bool:
+        """Whether no queue has had a due job since the worker was last busy. Call this after each event."""
+        for queue in self._queues.values() if is_busy else ():
+            queue.empty_polls = 0
+        return all(queue.empty_polls >= _EMPTY_POLLS for queue in self._queues.values())
+
     def take(self, free: int, limit: int, now: float) -> list[Outgoing]:
         """The claims to send now, for `free` slots that are not reserved.
 
@@ -171,6 +181,9 @@ class Claims:
         elif not claim.is_abandoned:
             queue = claim.queue
             queue.has_backlog = reply.more_due is True
+            queue.empty_polls = (
+                0 if reply.jobs or reply.more_due or reply.held_back else queue.empty_polls + 1
+            )
             came_at_once = not self._wait_seconds or now < claim.sent_at + claim.wait_seconds / 2
             if not reply.jobs and (came_at_once or not self.may_park):
                 queue.retry_at = now + (_EMPTY_BACKOFF_SECONDS if self.may_park else _ERROR_BACKOFF_SECONDS)

@@ -12,12 +12,13 @@ two records per batch.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from math import ceil, inf
 from typing import assert_never
 
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
-from tidelog.roles.worker.driver.claims import Claims
+from tidelog.roles.worker.driver.claims import EMPTY_POLL_SECONDS, Claims
 from tidelog.roles.worker.driver.leases import Heartbeats
 from tidelog.roles.worker.driver.prefetch import Prefetched
 from tidelog.roles.worker.driver.reports import Reports
@@ -98,7 +99,7 @@ class Driver:
         partitions: the partition count of the commands topic.
         max_jobs: the worker retires after it has started this many attempts.
         retries: the retry policies of the handlers, by wire name.
-        hard_timeout: see `WorkerLimits`.
+        hard_timeout, until_empty: see `WorkerLimits`.
         engines: is told of grants and takeovers.
         may_crash: whether a job can kill this worker, so that suspects must be kept apart.
 
@@ -117,9 +118,13 @@ class Driver:
         retries: dict[str, RetryPolicy] | None = None,
         *,
         hard_timeout: bool = False,
+        until_empty: bool = False,
         engines: EngineNotes | None = None,
         may_crash: bool = True,
     ) -> None:
+        self._until_empty = until_empty
+        if until_empty:
+            settings = replace(settings, wait_seconds=EMPTY_POLL_SECONDS)
         self._worker_id = worker_id
         self._session = session
         self._settings = settings
@@ -196,6 +201,8 @@ class Driver:
         if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
             self.failure = self._retirement
             self._drain(self._settings.grace_seconds, now)
+        if self._until_empty and self._takes_jobs:
+            self._stop_if_empty(now)
         actions = self._attempts.take_actions()
         if self._settings.prefetch:
             self._prefetched.count_starts(actions, now)
@@ -372,6 +379,12 @@ class Driver:
     def _claim_or_heartbeat_failed(self, command_id: CommandId, now: float) -> bool:
         """Note that a command has failed. Returns False if it was a report."""
         return self._claims.fail(command_id, now) or self._attempts.fail_heartbeat(command_id)
+
+    def _stop_if_empty(self, now: float) -> None:
+        has_reported = self._attempts.are_reported and self._reports.is_empty
+        if self._claims.have_run_dry(is_busy=not has_reported or bool(self._suspects.waiting)):
+            logger.info("No job runs in this worker, and none is due in its queues.")
+            self._drain(self._settings.grace_seconds, now)
 
     def _retire(self, reason: str) -> None:
         if self._takes_jobs:
