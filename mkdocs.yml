@@ -94,6 +94,7 @@ nav:
       - Connect your application:
           - how-to/django.md
           - how-to/web-applications.md
+          - how-to/in-process.md
           - how-to/moving-from-celery.md
           - how-to/other-languages.md
           - how-to/transactions.md

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from textwrap import dedent
 
+import httpx
 from psycopg.conninfo import conninfo_to_dict
 from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, blocks_of
@@ -37,6 +38,15 @@ _CHECK = """if True:
         assert ("href=\\"/jobs/\\"" in browser.get("/admin/").text) == is_superuser
 """
 """Tries what the page adds after its last command."""
+_WELCOME = """if True:
+    import time
+    from orders.tasks import welcome
+    result = welcome.enqueue("bob")
+    while not result.is_finished:
+        time.sleep(0.1)
+        result.refresh()
+    print(result.return_value)
+"""
 
 
 def database(dsn):
@@ -113,6 +123,10 @@ def follow_page(project, *, install=None, settings=""):
                     line, _, shown = command.partition("\n")
                     _type(project, line, shown, running)
         project.run(f"python -c '{_CHECK}'")
+    with project.start("python -m uvicorn shop.service:application --port 0") as server:
+        address = server.expect("Uvicorn running").split()[4]
+        assert httpx.get(f"{address}/admin/login/", timeout=SECONDS).status_code == 200
+        assert "bob is one of 2 users" in project.run(f"python manage.py shell -c '{_WELCOME}'")
 
 
 def _save(project, block, settings):

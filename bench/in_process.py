@@ -1,0 +1,125 @@
+"""The connections and the rate of several processes with `running(app)`, compared with an earlier commit."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+from statistics import median, median_high
+from tempfile import TemporaryDirectory
+from typing import Annotated, NamedTuple
+
+import asyncpg
+import typer
+
+from bench.trees import ROOT, packages_of, tree_of
+from tidelog_projections.postgres.embedded import EmbeddedPostgres
+
+_PROCESS = """
+import asyncio, sys, time
+from tidelog import App, running
+
+app = App()
+callers, size, seconds = map(int, sys.argv[1:])
+
+async def nothing(): ...
+async def observe(ctx): ...
+
+jobs = [app.job(name, queue=name)(nothing) for name in ("mail", "billing", "reports")]
+for name in ("audit", "alerts"):
+    app.observer(name, states=["Succeeded"])(observe)
+
+async def request(client, job, end):
+    done = 0
+    while time.monotonic() < end:
+        job_id = (await client.enqueue_many([job.job() for _ in range(size)]))[-1]
+        await client.result(job_id, timeout=120)
+        done += size
+    return done
+
+async def main():
+    async with running(app) as client:
+        print(flush=True)
+        await asyncio.to_thread(input)
+        began = time.monotonic()
+        done = await asyncio.gather(*(request(client, jobs[n % 3], began + seconds) for n in range(callers)))
+        print(sum(done) / (time.monotonic() - began), flush=True)
+        await asyncio.to_thread(input)
+
+asyncio.run(main())
+"""
+_LOADS = {"requests": (10, 1), "backlog": (3, 200)}
+"""How many callers each process has, and how many jobs each of them enqueues and then awaits."""
+_COUNT = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tidelog'"
+_SETTLE_SECONDS = 12
+
+
+class Held(NamedTuple):
+    """Jobs a second, and the connections before the load, at its median and at its peak."""
+
+    rate: float
+    idle: int
+    usual: int
+    peak: int
+
+
+async def _load(tree: Path, folder: str, dsn: str, processes: int, arguments: tuple[int, ...]) -> Held:
+    variables = os.environ | {"PYTHONPATH": packages_of(tree), "TIDELOG_POSTGRES": dsn}
+    command, pipe = [sys.executable, "-c", _PROCESS, *map(str, arguments)], asyncio.subprocess.PIPE
+    connection = await asyncpg.connect(dsn)
+    children = [
+        await asyncio.create_subprocess_exec(*command, cwd=folder, env=variables, stdin=pipe, stdout=pipe)
+        for _ in range(processes)
+    ]
+    try:
+        await asyncio.gather(*(each.stdout.readline() for each in children if each.stdout))
+        await asyncio.sleep(_SETTLE_SECONDS)
+        counts = [await connection.fetchval(_COUNT)]
+        for stdin in filter(None, (each.stdin for each in children)):
+            stdin.write(b"\n")
+        rates = asyncio.gather(*(each.stdout.readline() for each in children if each.stdout))
+        while not rates.done():
+            await asyncio.sleep(0.1)
+            counts.append(await connection.fetchval(_COUNT))
+        return Held(sum(map(float, rates.result())), counts[0], median_high(counts), max(counts))
+    finally:
+        await asyncio.gather(connection.close(), *(each.communicate(b"\n") for each in children))
+
+
+async def _measure(tree: Path, processes: int, arguments: tuple[int, ...]) -> Held:
+    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
+        Path(folder).chmod(0o711)  # noqa: ASYNC240  under root, Postgres has another account
+        server = await EmbeddedPostgres.start(Path(folder, "postgres"))
+        try:
+            connection = await asyncpg.connect(server.dsn)
+            await connection.execute("ALTER SYSTEM SET max_connections = 400")
+            await connection.close()
+            await server.stop()
+            server = await EmbeddedPostgres.start(Path(folder, "postgres"))
+            return await _load(tree, folder, server.dsn, processes, arguments)
+        finally:
+            await server.stop()
+
+
+def main(
+    before: Annotated[str, typer.Argument(help="The commit to compare with.")],
+    processes: Annotated[int, typer.Option(min=1)] = 2,
+    seconds: Annotated[int, typer.Option(min=1, help="How long each load lasts.")] = 10,
+    rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 3,
+) -> None:
+    """Run each load with this tree and with the commit in turn."""
+    with tree_of(before) as earlier:
+        for name, load in _LOADS.items():
+            ratios = []
+            for _ in range(rounds):
+                old, new = (
+                    asyncio.run(_measure(each, processes, (*load, seconds))) for each in (earlier, ROOT)
+                )
+                typer.echo(f"{name}: before {old}, now {new}")
+                ratios.append(new.rate / old.rate)
+            typer.echo(f"{name}: {median(ratios):.2f} of the earlier rate")
+
+
+if __name__ == "__main__":
+    typer.run(main)
