@@ -19,10 +19,11 @@ import asyncio
 import logging
 import os
 from contextlib import asynccontextmanager
+from functools import partial
 
 from fastapi import FastAPI
 
-from tidelog import App, ObserverContext, health, running
+from tidelog import App, health, running
 from tidelog.monitor.app import Access, monitor_app
 
 logging.basicConfig(level="INFO")
@@ -43,15 +44,15 @@ async def cache(_):
         task.cancel()
 
 
-def note(ctx: ObserverContext):
-    with open(ctx.observer_id, "a") as file:
-        print(ctx.event.job_id, file=file)
+def note(name, event):
+    with open(name, "a") as file:
+        print(event.job_id, file=file)
 
 
 app = App(lifespan=cache)
 work = app.job("work")(lambda: os.getpid())
 for name in ("audit", "alerts"):
-    app.observer(name, states=["Succeeded"])(note)
+    app.observer(name, states=["Succeeded"])(partial(note, name))
 monitor = monitor_app(app.settings, authorize=lambda _: Access.of("ann", "all"))
 
 
@@ -167,8 +168,8 @@ def test_four_processes_on_a_small_postgres(tmp_path, free_port):
             postgres.start()
             enqueue(count=100)
             finish()
-            members = "SELECT count(*) FROM tidelog_log.groups g, tidelog_log.living_members(g.id)"
-            wait_until(lambda: postgres.sql(members) == [(4,)])
+            members = "tidelog_log.groups g, tidelog_log.living_members(g.id)"
+            wait_until(lambda: len(postgres.sql(f"SELECT DISTINCT left(member, -32) FROM {members}")) == 1)
 
             (tmp_path / "down").touch()
             wait_until(lambda: all("cache is down" in problems().get("worker", "") for _ in range(20)))

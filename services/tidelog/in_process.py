@@ -94,12 +94,6 @@ def health(app: App) -> ProcessHealth:
     """Whether `running(app)` runs jobs in this process, and why not, for the application's health check.
 
     It returns at once, in any thread. While a test harness has the application, it reports no problem.
-
-    Example:
-        ```python
-        async with running(app):
-            print(health(app).problems)
-        ```
     """
     if overriding_client(app) is not None:
         return ProcessHealth(runs_jobs=True, problems={})
