@@ -56,7 +56,7 @@ class Batch:
             BatchNotOpen: the batch was closed or cancelled.
         """
         member = self._member(job, payload, options).tagged(tags_from(self.enqueue_hooks))
-        return await submit_one(self._dispatcher.enqueue, member, self._timeout)
+        return await submit_one(self._dispatcher.span, self._dispatcher.enqueue, member, self._timeout)
 
     @runs_hooks
     async def enqueue_many(
@@ -77,13 +77,17 @@ class Batch:
         async for job in without_blocking(jobs):
             chunk.append(self._member(job, None, {}).tagged(tags))
             if len(chunk) == _CHUNK_JOBS:
-                count += len(await submit_many(self._dispatcher.enqueue, chunk, self._timeout))
+                count += len(
+                    await submit_many(self._dispatcher.span, self._dispatcher.enqueue, chunk, self._timeout)
+                )
                 chunk = []
-        return count + len(await submit_many(self._dispatcher.enqueue, chunk, self._timeout))
+        return count + len(
+            await submit_many(self._dispatcher.span, self._dispatcher.enqueue, chunk, self._timeout)
+        )
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
-            await submit_one(self._dispatcher.enqueue, self._job, self._timeout)
+            await submit_one(self._dispatcher.span, self._dispatcher.enqueue, self._job, self._timeout)
         return self
 
     async def __aexit__(

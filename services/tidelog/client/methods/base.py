@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from copy import copy
 from datetime import timedelta
+from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.encoding import encoded_command
+from tidelog.client.sending.tracing import send_span
 from tidelog.explain.why import Timeline, Why
 from tidelog.values.codec import not_loaded
 from tidelog.values.errors import StoreUnavailable
@@ -125,4 +130,23 @@ def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] 
     view = object.__new__(type(client))
     view.__dict__ = client.__dict__  # only the slots are its own, so a test's patch of one applies to both
     view._refuse, view._on_wait = refuse, on_wait
+    return view
+
+
+def enqueueing_within(view: ClientT, around: Callable[[], AbstractContextManager[None]]) -> ClientT:
+    """Make a view of a client run its enqueue hooks and its enqueues within `around`."""
+
+    def within(hook: EnqueueHook) -> Any:
+        with around():
+            return hook()
+
+    @contextmanager
+    def span(jobs: Sequence[NewJob]) -> Iterator[None]:
+        with around(), send_span(jobs):
+            yield
+
+    dispatcher = copy(view._dispatcher)  # noqa: SLF001
+    dispatcher.span = span
+    hooks = [wraps(hook)(partial(within, hook)) for hook in view.enqueue_hooks]
+    view.__dict__ = vars(view) | {"_dispatcher": dispatcher, "enqueue_hooks": hooks}
     return view

@@ -74,7 +74,7 @@ class EnqueueMethods(ClientBase):
         timeout = in_seconds(timeout)
         check_on_duplicate(on_duplicate)
         new = self._new_job(job, payload, options)
-        return await submit_one(self._dispatcher.enqueue, new, timeout, on_duplicate)
+        return await submit_one(self._dispatcher.span, self._dispatcher.enqueue, new, timeout, on_duplicate)
 
     @runs_hooks
     async def send(
@@ -96,7 +96,7 @@ class EnqueueMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         new = self._new_job(job, payload, options)
-        return await submit_one(self._dispatcher.send, new, timeout)
+        return await submit_one(self._dispatcher.span, self._dispatcher.send, new, timeout)
 
     @runs_hooks
     async def send_many(
@@ -117,7 +117,7 @@ class EnqueueMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         given = await self._new_jobs(jobs)
-        return await submit_many(self._dispatcher.send, given, timeout, together=True)
+        return await submit_many(self._dispatcher.span, self._dispatcher.send, given, timeout, together=True)
 
     @runs_hooks
     async def enqueue_many(
@@ -156,7 +156,9 @@ class EnqueueMethods(ClientBase):
         given = await self._new_jobs(jobs)
         prepared = await self._dispatcher.prepared(given, timeout)  # all, before the first one is sent
         enqueue = partial(self._dispatcher.enqueue, atomic=atomic)
-        return await submit_many(enqueue, prepared, timeout, on_duplicate, together=atomic)
+        return await submit_many(
+            self._dispatcher.span, enqueue, prepared, timeout, on_duplicate, together=atomic
+        )
 
     def _new_job(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:
         new = new_job(*for_store(job, payload, self.large_values), options)

@@ -119,7 +119,7 @@ class ResultMethods(EnqueueMethods):
         with EndWatch(self._dispatcher, JobId(new.job_id), timeout, secret) as watch:
             is_enqueued = False
             try:
-                await submit_one(self._dispatcher.enqueue, new, timeout)
+                await submit_one(self._dispatcher.span, self._dispatcher.enqueue, new, timeout)
                 is_enqueued, limit = True, watch.seconds_left + _LATE_SECONDS if self.reads.lags else None
                 return await self._output(watch, new.wire_name, returns, limit)
             except (*_OF_VALUES, ClientClosed, NoProjection, LogError, ProjectionError) as error:

@@ -45,7 +45,7 @@ class WorkflowMethods(ClientBase):
         enqueue = partial(self._dispatcher.enqueue, atomic=True, closing=workflow.batches)
         tags = tags_from(self.enqueue_hooks)
         jobs = [job.tagged(tags) async for job in without_blocking(workflow.jobs)]
-        await submit_many(enqueue, jobs, timeout, together=True)
+        await submit_many(self._dispatcher.span, enqueue, jobs, timeout, together=True)
         return workflow.id
 
     async def workflow(

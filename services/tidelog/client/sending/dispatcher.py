@@ -28,7 +28,8 @@ from tidelog.client.errors import (
 )
 from tidelog.client.sending.encoding import encoded_jobs
 from tidelog.client.sending.exchange import Channel, Request, in_chunks
-from tidelog.client.sending.many import Results, result_of, without_blocking
+from tidelog.client.sending.many import Results, SendSpan, result_of, without_blocking
+from tidelog.client.sending.tracing import send_span
 from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.util.formatting import plural
 from tidelog.util.shell import suggest
@@ -74,6 +75,7 @@ class Dispatcher:
     def __init__(self, channel: Channel, topic: str, partitions: int, codec: ValueCodec = PLAIN) -> None:
         self.channel = channel
         self.codec = codec
+        self.span: SendSpan = send_span
         self._topic = topic
         self._partitions = partitions
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from graphlib import CycleError, TopologicalSorter
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar, get_args
 
@@ -26,7 +27,6 @@ from tidelog.client.errors import (
     unexpected_reply,
 )
 from tidelog.client.sending.metrics import counted
-from tidelog.client.sending.tracing import send_span
 from tidelog.log.port import LogUnavailable, OutcomeUnknown
 from tidelog.util.formatting import plural
 from tidelog_events.errors import TidelogError
@@ -46,6 +46,8 @@ Results: TypeAlias = dict[str, str | TidelogError]
 """The id or the error of each job, by job id."""
 Submit: TypeAlias = Callable[[Sequence[NewJob], float], Awaitable[Results]]
 """Sends jobs together with a timeout: `Dispatcher.enqueue` or `Dispatcher.send`."""
+SendSpan: TypeAlias = Callable[[Sequence[NewJob]], AbstractContextManager[object]]
+"""Opens the span in which jobs are enqueued: `Dispatcher.span`."""
 
 
 async def without_blocking(jobs: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
@@ -77,10 +79,10 @@ def check_on_duplicate(on_duplicate: str) -> None:
 
 
 async def submit_one(
-    submit: Submit, job: NewJob, timeout: float, on_duplicate: OnDuplicate = "return"
+    span: SendSpan, submit: Submit, job: NewJob, timeout: float, on_duplicate: OnDuplicate = "return"
 ) -> str:
     """Submit a job within a span, and return its id or raise its error."""
-    with send_span([job]):
+    with span([job]):
         results = await counted([job], submit([job], timeout))
         [result] = _accept_duplicates([results[job.job_id]], on_duplicate)
         if isinstance(result, TidelogError):
@@ -89,6 +91,7 @@ async def submit_one(
 
 
 async def submit_many(
+    span: SendSpan,
     submit: Submit,
     jobs: Sequence[NewJob],
     timeout: float,
@@ -103,7 +106,7 @@ async def submit_many(
         BatchUnconfirmed: the outcome of an atomic append is unknown.
     """
     try:
-        with send_span(jobs):
+        with span(jobs):
             results = await _submit_in_order(submit, jobs, timeout, together=together)
             results = _accept_duplicates(results, on_duplicate)
             accepted = [result for result in results if not isinstance(result, TidelogError)]
