@@ -231,6 +231,7 @@ class App:
         *,
         size: int,
         wait: float | timedelta,
+        calls: int | None = None,
         queue: str = DEFAULT_QUEUE,
         retry: Retry | None = None,
         timeout: float | timedelta | None = None,
@@ -245,7 +246,7 @@ class App:
 
         Example:
             ```python
-            @app.chunk("square", size=100, wait=0.5)
+            @app.chunk("square", size=100, wait=0.5, calls=1)
             def square(numbers: list[int]) -> list[int]:
                 return [number**2 for number in numbers]
 
@@ -255,7 +256,11 @@ class App:
 
         Args:
             size: the most jobs in one call. Each job takes a slot, so give workers twice as many slots.
-            wait: the most seconds that a job waits for further jobs. The job's timeout includes them.
+            wait: the most seconds that a job waits for further jobs. Without `calls`, the job's timeout
+                includes them.
+            calls: the most calls at once in each worker. No limit by default. With it, a chunk fills until a
+                call is free, the timeout applies to each call, and a call that raises is repeated and split
+                within the attempt. Give workers `size * (calls + 1)` slots.
 
         Raises:
             DefinitionError: as for `job`; or the function takes no list, or the job has only one attempt.
@@ -270,7 +275,7 @@ class App:
             encryption=self.encryption,
             store_settings=lambda: store_settings(self),
             enqueue_hooks=self.registry.enqueue_hooks,
-            chunking=Chunking(size, in_seconds(wait)),
+            chunking=Chunking(size, in_seconds(wait), calls),
             register=self.registry.add,
         )
         return cast("ChunkDecorator", decorator)

@@ -54,6 +54,9 @@ def chunk(sleeps: list[bool]) -> None:
     stand_hunter2(lambda: time.sleep(300)) if sleeps[0] else stand_hunter2()
 
 
+app.chunk("turns", size=3, wait=0.9, calls=1, timeout=1, retry=Retry(2, delays=[3_600]))(chunk.function)
+
+
 @app.job("task", **short)
 async def task() -> None:
     async def child():
@@ -242,10 +245,11 @@ def test_an_encrypted_job_stores_no_plain_stack_and_fails_even_during_a_stop(sit
 
 @pytest.mark.long
 @pytest.mark.parametrize("sleeps", [False, True])
-def test_the_call_for_a_chunk_times_out_for_all_of_its_jobs(site, queue, sleeps):
+@pytest.mark.parametrize("name", ["chunk", "turns"])
+def test_the_call_for_a_chunk_times_out_for_all_of_its_jobs(site, queue, sleeps, name):
     ids = [f"{queue}/{number}" for number in range(3)]
     for job_id in ids:
-        site.enqueue("chunk", job_id, {"sleeps": sleeps})
+        site.enqueue(name, job_id, {"sleeps": sleeps})
     with supervise(site, queue):
         wait_until(lambda: all("in stand_***" in str(site.json("history", each)) for each in ids))
         assert [(job["state"], job["attempt"]) for job in map(site.job, ids)] == [("Scheduled", 1)] * 3

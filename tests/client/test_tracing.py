@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
@@ -63,6 +64,26 @@ async def test_one_trace_has_a_request_its_jobs_and_what_these_start(spans: InMe
     assert failed.attributes is not None
     assert failed.attributes["error.type"] == "ConnectionError"
     assert failed.attributes["messaging.message.id"] == "mail/mail"
+
+
+async def test_what_a_chunk_enqueues_continues_the_trace_of_each_job(spans: InMemorySpanExporter) -> None:
+    chunks = App()
+    then = chunks.job("then", queue="then")(lambda: None)
+
+    @chunks.chunk("work", size=2, wait=1)
+    async def work(contexts: list[JobContext], _: list[int]) -> None:
+        for ctx in contexts:
+            ctx.follow_up(then.job())
+            await ctx.client.enqueue(then.job())
+            await asyncio.to_thread(ctx.sync_client.enqueue_many, [then.job()])
+
+    async with Harness(chunks) as h:
+        for number in range(2):
+            await h.enqueue(work.job(number))
+        await h.run_until_idle()
+    sent: dict[str, object] = {"process then 1": {}}
+    job = {"process default 1": {"send then 1": sent, "send then 2": sent, "process then 3": {}}}
+    assert tree(spans.get_finished_spans()) == {"send default 1": job, "send default 2": job}
 
 
 async def test_an_empty_context_begins_a_new_trace(spans: InMemorySpanExporter) -> None:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections import Counter
+from collections import Counter, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from datetime import timedelta
-from typing import TypeVar
+from typing import Annotated, Any, TypeVar
 
+import numpy as np
 import pytest
+from numpy.typing import NDArray
 from pydantic import BaseModel
 from typing_extensions import TypeAliasType
 
@@ -25,6 +28,7 @@ from tidelog import (
     Settings,
     Source,
     StrictContext,
+    TidelogError,
     current_job,
 )
 from tidelog.encryption import Encryption, Keys
@@ -246,7 +250,7 @@ async def test_retries_neither_join_new_jobs_nor_exceed_the_size(declare):
     assert calls[2:] == [[0, 1], [2, 3], [4, 5], [6, 7], [100]]
 
 
-@pytest.mark.parametrize("returned", [[1], {1, 2}, "ab", 7])
+@pytest.mark.parametrize("returned", [[1], {1, 2}, "ab", b"ab", {0: 1, 1: 2}, 7, np.zeros(3), np.array(2)])
 async def test_results_that_do_not_match_the_jobs_are_given_to_none_of_them(declare, returned, caplog):
     app, work = declare(lambda _: returned)
     async with Harness(app) as h:
@@ -383,6 +387,136 @@ async def test_steps_are_refused_and_follow_ups_belong_to_their_job():
         assert [job.job_id for job in h.jobs(queue="later")] == ["later/0"]
 
 
+@pytest.mark.parametrize("calls", [None, 1])
+async def test_a_cancelled_job_does_not_get_the_error_of_its_neighbour(calls):
+    app = App()
+
+    @app.chunk("work", size=2, wait=1, calls=calls)
+    async def work(_: list[int]) -> None:
+        await asyncio.sleep(2)
+        raise GiveUp
+
+    async with Harness(app) as h:
+        cancelled, _ = await add(h, work, range(2))
+        await h.advance(1)
+        await h.cancel(cancelled)
+        await h.run_until_idle()
+        assert [state for state, _, _ in ends(h)] == ["Cancelled", "DeadLettered"]
+
+
+async def test_retries_shrink_from_the_number_of_slots(declare):
+    sizes = []
+    app, work = declare(lambda numbers: sizes.append(len(numbers)) or [1 // n for n in numbers], size=100)
+    async with Harness(app) as h:
+        await add(h, work, range(10))
+        await h.run_until_idle()
+    assert sizes[:3] == [10, 5, 5]
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(600, [9] * 10), (1, [10] * 9)])
+async def test_chunks_wait_for_the_slot_of_a_short_job_but_only_once_for_a_long_one(
+    declare, seconds, expected
+):
+    sizes = []
+    app, work = declare(lambda numbers: sizes.append(len(numbers)), size=100)
+
+    @app.job("other")
+    async def other() -> None:
+        await asyncio.sleep(seconds)
+
+    async with Harness(app) as h:
+        await h.enqueue(other.job())
+        await add(h, work, range(90))
+        await h.advance(2)
+        assert sizes == expected
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_enqueue_hooks_see_the_job_of_the_context_unless_the_handler_overrides_it(is_async):
+    tenant = ContextVar("tenant", default=None)
+
+    async def middleware(ctx, call_next):
+        tenant.set(ctx.tag("tenant"))
+        await call_next()
+
+    app = App(middleware=[middleware])
+    app.on_enqueue(lambda: {"tenant": tenant.get(), "by": current_job() and current_job().job_id})
+
+    def follow(ctx, name):
+        ctx.follow_up("next", queue=name)
+        assert (tenant.get(), current_job()) == (None, None)
+        token = tenant.set("own")
+        ctx.follow_up("next", queue="own")
+        tenant.reset(token)
+
+    def plain(contexts: list[JobContext], names: list[str]) -> None:
+        for ctx, name in zip(contexts, names, strict=True):
+            with ctx.sync_client.batch("next", queue=name) as batch:
+                batch.enqueue("next", queue=name)
+            follow(ctx, name)
+
+    async def waiting(contexts: list[JobContext], names: list[str]) -> None:
+        for ctx, name in zip(contexts, names, strict=True):
+            await ctx.client.enqueue("next", queue=name)
+            await ctx.client.send("next", queue=name)
+            follow(ctx, name)
+
+    work = app.chunk("work", size=2, wait=1)(waiting if is_async else plain)
+    async with Harness(app) as h:
+        ids = {name: await h.enqueue(work.job(name), tags=[("tenant", name)]) for name in ("acme", "zeta")}
+        await h.run_due()
+        for name, job_id in ids.items():
+            assert [dict(job.tags) for job in h.jobs(queue=name)] == [{"tenant": name, "by": job_id}] * 3
+        assert [dict(job.tags)["tenant"] for job in h.jobs(queue="own")] == ["own"] * 2
+
+
+@pytest.mark.parametrize(
+    ("convert", "hint"),
+    [
+        *[(np.array, hint) for hint in (np.ndarray, NDArray[np.int64], list[list[int]])],
+        (deque, deque[list[int]]),
+        (tuple, tuple[list[int], ...]),
+        (list, Annotated[list[list[int]], "vectors"]),
+    ],
+)
+async def test_lists_may_be_annotated_and_the_result_may_be_an_array_or_a_sequence(convert, hint):
+    def embed(contexts: Annotated[list[JobContext], "jobs"], numbers: Annotated[list[int], "items"]):
+        return convert([[each, len(contexts)] for each in numbers])
+
+    embed.__annotations__["return"] = hint
+    work = (app := App()).chunk("work", size=2, wait=1)(embed)
+    async with Harness(app) as h:
+        await add(h, work, [7, 8])
+        await h.run_due()
+        assert ends(h) == [("Succeeded", 1, [7, 2]), ("Succeeded", 1, [8, 2])]
+
+
+@pytest.mark.parametrize("value", [np.zeros(2), {"scores": [np.float32(1)]}])
+async def test_the_error_for_a_value_of_numpy_names_the_remedy(value):
+    app = App()
+
+    @app.job("work")
+    def work(anything: Any = None, typed: str = "") -> Any:
+        return anything or typed or value
+
+    async with Harness(app) as h:
+        for name in ("anything", "typed"):
+            with pytest.raises(TidelogError, match=r"\.tolist\(\)"):
+                work.job(**{name: value})
+        with pytest.raises(TidelogError, match=r"\.tolist\(\)"):
+            await h.enqueue("work", value)
+        assert ".tolist()" in (await h.wait(await h.enqueue(work.job()))).terminal_cause
+
+
+def yields(numbers: list[int]):
+    yield numbers
+
+
+async def yields_later(numbers: list[int]):
+    yield numbers
+
+
+def by_position(contexts: list[JobContext], /, numbers: list[int]) -> None: ...
 def no_list(number: int) -> None: ...
 def two_lists(numbers: list[int], texts: list[str]) -> None: ...
 def one_context(ctx: JobContext, numbers: list[int]) -> None: ...
@@ -397,6 +531,9 @@ def correct(numbers: list[int]) -> None: ...
     [
         *[(each, {}, "must take one list") for each in (no_list, two_lists, one_context, strict, nothing)],
         (one_output, {}, "must return None, or a list"),
+        *[(each, {}, "yields") for each in (yields, yields_later)],
+        (by_position, {}, "by position only"),
+        *[(correct, {"calls": each}, "calls") for each in (0, 1.5, True)],
         (correct, {"size": 0}, "size"),
         (correct, {"wait": -1}, "wait"),
         (correct, {"wait": float("nan")}, "wait"),
@@ -412,7 +549,7 @@ def test_a_wrong_declaration_is_refused(handler, options, message):
 KINDS = ["fine"] * 8 + ["flaky", "broken", "gives up", "poison", "hangs", "wrong output", "cancelled"]
 
 
-async def outcomes(seed, *, is_chunked):
+async def outcomes(seed, *, is_chunked, calls):
     """Run generated jobs. Returns how each has ended, and the sizes of the calls."""
     rng, app, tries, sizes = random.Random(seed), App(), Counter(), []  # noqa: S311
 
@@ -437,7 +574,7 @@ async def outcomes(seed, *, is_chunked):
 
     options, size = {"retry": Retry(rng.randint(3, 6), delays=[3]), "timeout": 20}, rng.randint(2, 16)
     if is_chunked:
-        work = app.chunk("work", size=size, wait=1, **options)(many)
+        work = app.chunk("work", size=size, wait=1, calls=calls, **options)(many)
     else:
         work = app.job("work", **options)(alone)
     async with Harness(app, worker=WorkerSettings(concurrency=rng.randint(4, 32))) as h:
@@ -451,6 +588,9 @@ async def outcomes(seed, *, is_chunked):
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_each_generated_job_ends_as_it_would_have_alone(seed):
-    (chunked, sizes), (alone, _) = [await outcomes(seed, is_chunked=each) for each in (True, False)]
+@pytest.mark.parametrize("calls", [None, 2])
+async def test_each_generated_job_ends_as_it_would_have_alone(seed, calls):
+    (chunked, sizes), (alone, _) = [
+        await outcomes(seed, is_chunked=each, calls=calls) for each in (True, False)
+    ]
     assert (chunked, max(sizes) > 1) == (alone, True)

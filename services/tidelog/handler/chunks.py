@@ -6,16 +6,24 @@ Only the worker's call differs. Everything else sees the signature that the hand
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import Context, copy_context
 from dataclasses import dataclass
+from functools import cached_property
 from types import NoneType, UnionType
-from typing import Any, NoReturn, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Self, Union, get_args, get_origin
 
+from tidelog.client.methods.base import enqueueing_within
 from tidelog.handler.context import JobContext
 from tidelog.handler.durable.errors import InvalidStep
-from tidelog.handler.signature import DefinitionError, read_hints
+from tidelog.handler.signature import DefinitionError, check_handler, read_hints
 from tidelog.retry import Retry
 from tidelog.util.annotations import class_of, signature_of, without_alias
+from tidelog_events.jsontext import JsonBytes
+
+if TYPE_CHECKING:
+    from tidelog.client.client import Client
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +32,15 @@ class Chunking:
 
     size: int
     wait: float
+    calls: int | None = None
+    """The most calls at once in a worker."""
 
     def check(self, what: str, retry: Retry, timeout: float | None) -> None:
         """Raise `DefinitionError` if a value is wrong, or conflicts with the job's other options."""
         if type(self.size) is not int or self.size < 1:
             raise DefinitionError(f"The size of {what} is {self.size!r}; it must be 1 job or more.")
+        if self.calls is not None and (type(self.calls) is not int or self.calls < 1):
+            raise DefinitionError(f"The calls of {what} are {self.calls!r}; they must be 1 or more, or None.")
         if type(self.wait) not in (int, float) or not 0 <= self.wait < (timeout or float("inf")):
             raise DefinitionError(
                 f"The wait of {what} is {self.wait!r}; it must be 0 s or more, and less than the timeout."
@@ -41,6 +53,35 @@ class Chunking:
 
 class ChunkContext(JobContext[Any]):
     """The context of one job of a chunk. A step or a wait of one job would suspend or replay all of them."""
+
+    _variables = Context()
+
+    def for_call(self, variables: Context) -> Self:
+        """Take the job's context variables. If they come again, a call has failed: drop its follow-ups."""
+        if variables is self._variables:
+            self._follow_ups = dict(self._earlier_follow_ups)
+        self._variables = variables
+        self._earlier_follow_ups: dict[str, JsonBytes] = dict(self._follow_ups)
+        return self
+
+    @cached_property
+    def client(self) -> Client:
+        return enqueueing_within(super().client, self._as_this_job)
+
+    def follow_up(self, *args: Any, **options: Any) -> str:
+        with self._as_this_job():
+            return super().follow_up(*args, **options)
+
+    @contextmanager
+    def _as_this_job(self) -> Iterator[None]:
+        """Show the job's context variables to hooks and tracers. Those that the handler has set prevail."""
+        own = copy_context()
+        tokens = [variable.set(value) for variable, value in self._variables.items() if variable not in own]
+        try:
+            yield
+        finally:
+            for token in tokens:
+                token.var.reset(token)
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise InvalidStep(
@@ -59,6 +100,7 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
         DefinitionError: the handler does not take or return lists.
     """
     parameters = list(signature_of(function).parameters.values())
+    check_handler(function, parameters, what)
     hints = read_hints(function, parameters, what)
     items = [_item_of(hints.get(each.name, Any)) for each in parameters]
     are_contexts = [class_of(each) is JobContext for each in items]
@@ -68,7 +110,7 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
             "list[JobContext]` may come before it. Put several values of a job into one model."
         )
     returned = hints.get("return", Any)
-    if (result := NoneType if returned is NoneType else _item_of(returned)) is None:
+    if (result := _result_of(returned)) is None:
         raise DefinitionError(f"The handler of {what} must return None, or a list with an item for each job.")
     choices = get_args(result) if get_origin(result) in (Union, UnionType) else (result,)
     outputs = [each for each in choices if not (isinstance(each, type) and issubclass(each, BaseException))]
@@ -84,9 +126,29 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
     return stand_in, parameters[0].name if are_contexts[0] else None
 
 
-def _item_of(hint: Any) -> Any:
+def _result_of(hint: Any) -> Any:
+    """The type of one job's result. None if the return hint is neither None, an array nor a sequence."""
+    if (kind := class_of(hint)) is NoneType:
+        return NoneType
+    if hasattr(kind, "tolist"):
+        return Any
+    return _item_of(hint, (kind,) if is_sequence(kind) else ())
+
+
+def is_sequence(kind: object) -> bool:
+    """Whether the values of a class can hold one result for each job."""
+    return (
+        isinstance(kind, type)
+        and issubclass(kind, Sequence)
+        and not issubclass(kind, str | bytes | bytearray)
+    )
+
+
+def _item_of(hint: Any, kinds: tuple[type, ...] = (list, Sequence)) -> Any:
     """The type of the items of a list. None if the hint is no list."""
     hint = without_alias(hint)
-    if hint is not Any and (get_origin(hint) or hint) not in (list, Sequence):
+    if get_origin(hint) is Annotated:
+        return _item_of(get_args(hint)[0], kinds)
+    if hint is not Any and (get_origin(hint) or hint) not in kinds:
         return None
     return without_alias(next(iter(get_args(hint)), Any)) or NoneType

@@ -30,6 +30,7 @@ from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_obj
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog.handler.strict_context import StrictContext
 from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinted_class, signature_of
+from tidelog.util.arrays import numpy_advice
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
 from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog.values.typed.roundtrip import (
@@ -123,12 +124,8 @@ class HandlerSignature:
         self.context_name = parameters[0].name if context else None
         self.is_strict = context is StrictContext
         self.is_async = inspect.iscoroutinefunction(function)
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
         arguments = parameters[1:] if context else parameters
-        for each in () if hasattr(function, "__wrapped__") else arguments:  # a decorator may resolve them
-            if type(each.default).__name__.startswith("Depend") and hasattr(each.default, "use_cache"):
-                _logger.warning(_DEPENDENCY, each.name, what)
+        check_handler(function, arguments, what)
         hints = read_hints(function, arguments, what)
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
@@ -174,7 +171,8 @@ class HandlerSignature:
             model = self._model.model_validate(given)
         except ValidationError as error:
             self._bind(args, kwargs)  # raises a TypeError if an argument is missing or unknown
-            raise InvalidArguments(f"The arguments of {self._what} are wrong: {first_error(error)}") from None
+            reason = first_error(error) + numpy_advice(error.errors()[0]["input"])
+            raise InvalidArguments(f"The arguments of {self._what} are wrong: {reason}") from None
         if not self._checks:
             return self._dump(model, _DUMPS[0])[1]
         return self._checked_payload(model, given)
@@ -219,7 +217,8 @@ class HandlerSignature:
             names = [self._names[f] for f in sorted(model.model_fields_set) if not _can_dump(model, f)]
             raise self._refusal(
                 names[0] if names else ", ".join(self._names.values()),
-                f"cannot be converted to JSON: {error}. Pass plain data, or an id to look it up",
+                f"cannot be converted to JSON: {error}. Pass plain data, or an id to look it up"
+                + numpy_advice(model),
             ) from None
 
     def _by_name(self, model: BaseModel, mode: str, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -349,7 +348,7 @@ class HandlerSignature:
                 # `omission` does not know the aliases of a plain dataclass, so check again without aliases.
                 loss = omission(value, result.model_dump(mode="json", warnings=False)["value"])
         except Exception as error:  # noqa: BLE001  serializers may be the application's
-            advice = _FOR_BYTES if isinstance(error, UnicodeDecodeError) else ""
+            advice = _FOR_BYTES if isinstance(error, UnicodeDecodeError) else numpy_advice(value)
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}{advice}") from None
         if loss is not None:
             raise OutputNotJson(f"the output{loss.path} of {self._what} {self._reason(loss)}")
@@ -365,8 +364,24 @@ class HandlerSignature:
             return value_type(self.result_hint).encode_equal(value, for_sink)
         except UnfitValue as error:
             raise OutputNotJson(
-                f"the output of {self._what} would not reach its caller: it {error}"
+                f"the output of {self._what} would not reach its caller: it {error}{numpy_advice(value)}"
             ) from None
+
+
+def check_handler(function: Callable[..., object], arguments: list[inspect.Parameter], what: str) -> None:
+    """Raise `DefinitionError` unless a worker can call the function with these arguments, for a result."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
+    for each in () if hasattr(function, "__wrapped__") else arguments:  # a decorator may resolve them
+        if type(each.default).__name__.startswith("Depend") and hasattr(each.default, "use_cache"):
+            _logger.warning(_DEPENDENCY, each.name, what)
+    for parameter in arguments:
+        unsupported = _UNSUPPORTED.get(parameter.kind)
+        if unsupported is not None:
+            raise DefinitionError(
+                f"The handler of {what} {unsupported.format(name=parameter.name)}. "
+                "Payloads have named arguments: declare each of them."
+            )
 
 
 def read_hints(
@@ -394,12 +409,6 @@ def _model(
     """A model of the parameters. Their names are aliases, since some (`_id`) cannot be field names."""
     fields: dict[str, Any] = {}
     for number, parameter in enumerate(parameters):
-        unsupported = _UNSUPPORTED.get(parameter.kind)
-        if unsupported is not None:
-            raise DefinitionError(
-                f"The handler of {what} {unsupported.format(name=parameter.name)}. "
-                "Payloads have named arguments: declare each of them."
-            )
         hint = hints.get(parameter.name, Any)
         if class_of(hint) in (JobContext, StrictContext):
             raise DefinitionError(

@@ -149,6 +149,9 @@ REJECTS = _define(
 RUN = _define(
     "histogram", "job_run_seconds", "How long handlers ran, whatever the outcome.", "queue", "wire_name"
 )
+CHUNK_JOBS = _define(
+    "histogram", "chunk_jobs", "How many jobs each call of a chunk's handler got.", "wire_name"
+)
 FAILURES = _define(
     "counter",
     "job_failures_total",

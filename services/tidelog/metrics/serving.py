@@ -115,9 +115,9 @@ def gauge(definition: Definition) -> Gauge:
 
 
 @cache
-def histogram(definition: Definition) -> Histogram:
-    """The histogram of this process, in seconds."""
-    return _create(Histogram, definition, buckets=BUCKET_SECONDS)
+def histogram(definition: Definition, buckets: tuple[float, ...] = BUCKET_SECONDS) -> Histogram:
+    """The histogram of this process, by default in seconds."""
+    return _create(Histogram, definition, buckets=buckets)
 
 
 class Limited(Generic[M]):

@@ -9,11 +9,13 @@ import threading
 import pytest
 from msgspec.structs import replace
 from tests.cli.running import SECONDS, Installation
+from tests.metrics.test_engine import value
 
-from tidelog import App, JobContext, NewJob, Retry, Settings
+from tidelog import App, JobContext, NewJob, Retry, Settings, running
 from tidelog.cli.admin import initialise
 from tidelog.handler.chunks import Chunking
 from tidelog.roles.worker.driver.leases import Heartbeats
+from tidelog.roles.worker.metrics import WorkerMetrics
 from tidelog_events.transitions import Succeeded
 
 
@@ -65,6 +67,71 @@ async def test_a_job_that_loses_its_lease_does_not_stop_the_call(installation, m
         assert (await installation.until(kept.job_id, Succeeded)).attempt == 1
 
 
+@pytest.mark.parametrize("is_in_time", [True, False])
+async def test_a_stopping_worker_keeps_the_limit_and_releases_the_jobs_without_a_turn(
+    installation, is_in_time
+):
+    calls, attempts, have_begun, may_end = [], [], asyncio.Semaphore(0), asyncio.Event()
+
+    async def note_start(ctx, call_next):
+        attempts.append(ctx.counted_attempt)
+        have_begun.release()
+        await call_next()
+
+    async def work(number: list[int]) -> None:
+        calls.append(len(number))
+        await may_end.wait()
+        calls.append("ended")
+
+    installation.registry.middleware = (note_start,)
+    installation.job(work, chunking=Chunking(2, 3_600, calls=1))
+    async with installation.running_worker(concurrency=10, grace_seconds=SECONDS * is_in_time):
+        ids = await installation.client.enqueue_many([NewJob("work", {"number": n}) for n in range(5)])
+        for _ in ids:
+            await have_begun.acquire()
+        if is_in_time:
+            may_end.set()
+    assert calls == ([2, "ended", 2, "ended", 1, "ended"] if is_in_time else [2])
+    may_end.set()
+    async with installation.running_worker(concurrency=1):
+        for each in ids:
+            await installation.until(each, Succeeded)
+    assert set(attempts) == {1}
+
+
+async def test_a_metric_has_the_size_of_each_call(installation):
+    async def measured(number: list[int]) -> None: ...
+
+    installation.job(measured, chunking=Chunking(3, 3_600))
+    async with installation.running_worker(metrics=WorkerMetrics(slots=10)):
+        for each in await installation.client.enqueue_many(
+            NewJob("measured", {"number": n}) for n in range(6)
+        ):
+            await installation.until(each, Succeeded)
+    assert [value(f"chunk_jobs_{each}", wire_name="measured") for each in ("count", "sum")] == [2, 6]
+
+
+@pytest.mark.parametrize("prefetch", [0, 20])
+async def test_calls_in_threads_take_turns_and_find_the_bad_item_on_postgres(
+    postgres_dsn, tmp_path, prefetch
+):
+    app, inside, at_once = App(Settings(log=postgres_dsn, postgres=postgres_dsn, store=tmp_path)), [], set()
+
+    @app.chunk("work", size=8, wait=0.05, calls=1, timeout=SECONDS, retry=Retry(3, delays=[0.01]))
+    def work(contexts: list[JobContext], number: list[int]) -> list[int]:
+        inside.append(number)
+        contexts[0].sync_client.enqueue("other", queue="elsewhere")  # lets other threads run
+        at_once.add(len(inside))
+        return [100 // each for each in inside.pop()]
+
+    await initialise(app.settings)
+    async with running(app, concurrency=16, prefetch=prefetch) as client:
+        ids = await client.enqueue_many([work.job(n) for n in range(40)], timeout=SECONDS)
+        bad, *healthy = [await client.wait(each, timeout=SECONDS) for each in ids]
+    assert (bad.state, at_once) == ("DeadLettered", {1})
+    assert [job.output_value for job in healthy] == [100 // n for n in range(1, 40)]
+
+
 DEADLY = """\
 import os
 import signal
@@ -74,7 +141,7 @@ from tidelog import App, GiveUp
 app = App()
 
 
-@app.chunk("work", size=8, wait=0.05)
+@app.chunk("work", size=8, wait=0.05, calls=CALLS)
 def work(kind: list[str]) -> list[str | Exception]:
     if "kills" in kind:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -86,10 +153,13 @@ def work(kind: list[str]) -> list[str | Exception]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
-async def test_generated_jobs_end_as_alone_although_one_kills_the_process(tmp_path, postgres_dsn, seed):
+@pytest.mark.parametrize("calls", [None, 1])
+async def test_generated_jobs_end_as_alone_although_one_kills_the_process(
+    tmp_path, postgres_dsn, seed, calls
+):
     kinds = ["kills", "raises", "gives up", "cancelled", *["fine"] * 8]
     random.Random(seed).shuffle(kinds)  # noqa: S311
-    (tmp_path / "deadly.py").write_text(DEADLY, encoding="utf-8")
+    (tmp_path / "deadly.py").write_text(DEADLY.replace("CALLS", str(calls)), encoding="utf-8")
     installation = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)
     app, retry = App(Settings(log=postgres_dsn, postgres=postgres_dsn)), Retry(6, delays=[0])
     await initialise(app.settings)

@@ -31,6 +31,7 @@ from tidelog.client.invalid import (
     WireNameTooLong,
 )
 from tidelog.retry import Retry, policy_of
+from tidelog.util.arrays import numpy_advice
 from tidelog.values.envelope import Key, Place
 from tidelog.values.large import LargeValues
 from tidelog.values.reference import REFERENCE_START
@@ -455,7 +456,7 @@ def _payload_of(value: object) -> JsonBytes:
     try:
         return from_python(value)
     except NotStorable as error:
-        raise InvalidCommand("payload", f"payload is {error}") from None
+        raise InvalidCommand("payload", f"payload is {error}{numpy_advice(value)}") from None
 
 
 def _reencoded(payload: bytes) -> JsonBytes:

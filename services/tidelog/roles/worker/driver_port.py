@@ -43,7 +43,7 @@ class Answered(Struct, frozen=True):
 
 
 class Began(Struct, frozen=True):
-    """A handler started. `timeout` is in seconds from now; None for no limit."""
+    """A handler started. `timeout` is in seconds from now; None for no limit. A later event replaces it."""
 
     key: LeaseKey
     timeout: float | None

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 _MAX_FAILURES: Final = 500
 """How many combinations of queue, job type and exception are counted separately."""
 _MAX_CLASS_CHARS: Final = 100
+_CHUNK_BUCKETS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000)
 
 
 class WorkerMetrics:
@@ -35,6 +36,7 @@ class WorkerMetrics:
         self._failures = Limited(counter(definitions.FAILURES), _MAX_FAILURES)
         self._failed_tries = Limited(counter(definitions.STEP_FAILURES), _MAX_FAILURES)
         self._consumed = Limited(counter(definitions.CONSUMED), MAX_QUEUES)
+        self._chunks = Limited(histogram(definitions.CHUNK_JOBS, _CHUNK_BUCKETS), MAX_HISTOGRAMS)
 
     def begin(self, grant: Grant) -> None:
         """A handler starts."""
@@ -49,6 +51,10 @@ class WorkerMetrics:
             due = BY_POLICY if outcome.next_due is UNSET else outcome.next_due
             final = "yes" if is_last(grant, now(), due) else "no"
             self._failures.labels(grant.queue, grant.wire_name, _label(outcome.error), final).inc()
+
+    def chunk(self, wire_name: str, jobs: int) -> None:
+        """The handler of a chunk is called."""
+        self._chunks.labels(wire_name).observe(jobs)
 
     def failed_try(self, grant: Grant, error: str, *, is_last: bool) -> None:
         """A step of a strict handler has failed."""

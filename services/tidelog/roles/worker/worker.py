@@ -181,7 +181,7 @@ class Worker:
                     job.wire_name,
                     slots,
                     job.chunking.size,
-                    2 * job.chunking.size,
+                    (1 + (job.chunking.calls or 1)) * job.chunking.size,
                 )
 
     async def _wait_for_end(self, finished: asyncio.Future[list[JobId]], grace_seconds: float) -> None:

@@ -1,214 +1,307 @@
-"""Gathers attempts into chunks, and calls their handler once for each chunk (docs/contract/chunks.md).
+"""Gathers attempts into chunks, and decides when each chunk has its turn (docs/contract/chunks.md).
 
-Each attempt has its own task, in which it joins a chunk in place of calling the handler. An attempt leaves a
-chunk only before the call or after it. So no job is retried, and no slot is free, while the call still works.
+Each attempt has its own task, in which it joins a chunk in place of calling the handler. An attempt never
+leaves during a call for it. So no job is retried, and no slot is free, while the call still works.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from types import TracebackType
-from typing import Any, TypeAlias
+from math import inf
+from typing import TYPE_CHECKING, Final, TypeAlias
 
-from tidelog.client.building.ids import handler_clock
 from tidelog.handler.chunks import Chunking
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.django_connections import around_async_handler, uses_django
-from tidelog.handler.failure import TryAgain, failure_text
-from tidelog.handler.hooks import ThreadHook, call_with_hooks
+from tidelog.handler.failure import failure_text
+from tidelog.handler.hooks import ThreadHook
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
-from tidelog.roles.worker.runner.endings import Forecast, forecast
-from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun, first_of_chunk
-from tidelog.util.formatting import plural
+from tidelog.roles.worker.outcomes import logger
+from tidelog.roles.worker.runner.chunk_call import ChunkCall, Member
+from tidelog.roles.worker.runner.chunk_search import PAUSE, PAUSE_SECONDS, search, waiting
+from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
+from tidelog.util.formatting import escape, plural
 from tidelog.util.threads import CallQueue
 from tidelog_events.instants import SECOND
 
-_Kind: TypeAlias = tuple[AnyJobDefinition, int]
-"""The handler and the size of a chunk."""
+if TYPE_CHECKING:
+    from tidelog.roles.worker.metrics import WorkerMetrics
+
+_Kind: TypeAlias = tuple[AnyJobDefinition, int, bool]
+"""The handler and the size of a chunk, and whether its jobs are retries."""
+_MAX_TIMED_OUT: Final = 10_000
+"""For how many jobs a worker remembers their timeouts. A grant does not say why earlier attempts failed."""
+
+
+@dataclass(slots=True, eq=False)
+class _Turns:
+    """The chunks of one handler that wait for a turn, and those that have one."""
+
+    ready: deque[_Chunk] = field(default_factory=deque)
+    running: set[_Chunk] = field(default_factory=set)
+    pauses: int = 0
+    has_warned: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class _Chunk:
-    """`members` has the argument of each attempt. `waits` has what each awaits, until the call has ended."""
+    """A chunk fills until it is full or has its turn. During the turn, `plan` has the calls that are left."""
 
     kind: _Kind
-    members: dict[HandlerRun, object] = field(default_factory=dict)
+    chunking: Chunking
+    turns: _Turns
+    members: dict[HandlerRun, Member]
     timer: asyncio.TimerHandle | None = None
-    task: asyncio.Task[None] | None = None
-    stopped: dict[HandlerRun, StopReason | None] = field(default_factory=dict)
-    waits: dict[HandlerRun, asyncio.Future[None]] = field(default_factory=dict)
-    results: dict[HandlerRun, object] = field(default_factory=dict)
-    error: BaseException | None = None
-    traceback: TracebackType | None = None
+    is_ready: bool = False
+    lacked_slots: bool = False
+    has_refilled: bool = False
+    plan: Iterator[list[Member] | None] = field(init=False)
 
 
+@dataclass(eq=False, kw_only=True)
 class Chunks:
     """The chunks of one worker. All methods run on `loop`.
 
-    Args:
+    Attributes:
         loop: the application's event loop.
         executor: runs each call.
-        calls: gets back to the event loop from a thread.
+        to_loop: gets back to the event loop from a thread.
         hooks: surround a plain handler.
         slots: how many attempts the worker runs at once.
+        runs: all attempts of the worker. Other threads change it.
         stop: asks an attempt to stop.
+        set_timeout: starts the timeout of an attempt again, or suspends it (None).
+        decode: returns the arguments of an attempt.
+        metrics: counts the calls.
     """
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        executor: HandlerExecutor,
-        calls: CallQueue,
-        hooks: tuple[ThreadHook, ...],
-        slots: int,
-        stop: Callable[[LeaseKey, StopReason], None],
-    ) -> None:
-        self._executor, self._calls, self._hooks, self._stop = executor, calls, hooks, stop
-        self._loop = loop
+    loop: asyncio.AbstractEventLoop
+    executor: HandlerExecutor
+    to_loop: CallQueue
+    hooks: tuple[ThreadHook, ...]
+    slots: int
+    runs: dict[LeaseKey, HandlerRun]
+    stop: Callable[[LeaseKey, StopReason], None]
+    set_timeout: Callable[[HandlerRun, float | None], None]
+    decode: Callable[[HandlerRun], dict[str, object]]
+    metrics: WorkerMetrics | None
+
+    def __post_init__(self) -> None:
         self._filling: dict[_Kind, _Chunk] = {}
-        self._most_waiting = slots  # when all slots wait for their chunks to fill, no job can come
+        self._turns: dict[AnyJobDefinition, _Turns] = defaultdict(_Turns)
+        self._long_jobs: list[LeaseKey] = []
+        self._timeouts: dict[str, int] = {}
+        self._is_stopping = False
 
     def stop_filling(self) -> None:
-        """Call the handlers now, and from now on without waiting."""
-        self._most_waiting = 0
+        """From now on, chunks wait only for their turns."""
+        self._is_stopping = True
         for chunk in list(self._filling.values()):
-            self._begin(chunk)
+            self._make_ready(chunk)
 
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
         """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
-        grant, loop = run.grant, self._loop
-        may_be_last = grant.deadline or grant.retry.is_exhausted(grant.charged)  # saves reading the clock
-        # Retries get ever smaller chunks, so a job that fails each call soon has no neighbours.
-        size = 1 if may_be_last and run.context.is_last_attempt else chunking.size >> (grant.charged - 1) or 1
-        kind = run.definition, size
+        member = Member(run, arguments, copy_context(), self.loop.create_future())
+        if chunking.calls:
+            self.set_timeout(run, None)
+        self.executor.count_chunks(run.grant, 1)
+        chunk = self._join(member, chunking)
+        while not member.has_outcome:
+            try:
+                await member.released
+            except asyncio.CancelledError as error:
+                if member.call is not None:
+                    member.released = self.loop.create_future()
+                    is_new = member.call.stop_member(run, self.stop)
+                    if is_new and chunking.calls and run.stop is StopReason.TIMED_OUT:
+                        self._count_timeout(run.grant.job_id)
+                elif not member.has_outcome:
+                    self._leave(chunk, member, error)
+        self.executor.count_chunks(run.grant, -1)
+        if chunking.calls:
+            self.set_timeout(run, run.definition.timeout)  # for the rest of the middleware
+        if member.failed_call is not None:
+            raise member.failed_call.error_for(run)
+        if isinstance(member.result, BaseException):
+            raise member.result
+        return member.result
+
+    # Filling
+
+    def _join(self, member: Member, chunking: Chunking) -> _Chunk:
+        run, grant = member.run, member.run.grant
+        size, retries = min(chunking.size, self.slots), grant.charged - 1
+        may_be_last = grant.deadline or grant.retry.is_exhausted(retries + 1)  # saves reading the clock
+        if may_be_last and run.context.is_last_attempt:
+            size = 1
+        elif chunking.calls:  # the search cannot find a job that hangs its call, or ends the process
+            size >>= min(retries, self._timeouts.get(grant.job_id, 0)) + (grant.lost_leases or 0)
+        else:  # a job that fails each call soon has no neighbours
+            size >>= retries
+        kind = run.definition, size, retries > 0
         if (chunk := self._filling.get(kind)) is not None and run in chunk.members:
-            self._begin(chunk)  # middleware calls the handler twice at once
+            self._make_ready(self._filling.pop(kind))  # middleware calls the handler twice at once
             chunk = None
         if chunk is None:
-            chunk = self._filling[kind] = _Chunk(kind)
-            wait = chunking.wait if self._executor.lets_chunks_wait else 0
-            chunk.timer = loop.call_later(wait, self._begin, chunk)
-        [chunk.members[run]] = arguments.values()
-        chunk.waits[run] = loop.create_future()
-        self._executor.count_chunks(grant, 1)
+            chunk = self._filling[kind] = _Chunk(kind, chunking, self._turns[run.definition], {run: member})
+            self._wait(chunk, chunking.wait, partial(self._end_wait, since=run.context._now()))  # noqa: SLF001
+        chunk.members[run], chunk.lacked_slots = member, len(self.runs) >= self.slots
         if len(chunk.members) >= size:
-            self._begin(chunk)
-        elif sum([len(each.members) for each in self._filling.values()]) >= self._most_waiting:
-            self._begin(max(self._filling.values(), key=lambda each: len(each.members)))
-        while chunk.waits:
-            try:
-                await chunk.waits[run]
-            except asyncio.CancelledError:
-                if self._filling.get(kind) is chunk:
-                    self._leave(chunk, run)
-                    raise
-                if chunk.waits:
-                    chunk.waits[run] = loop.create_future()
-                    self._stop_member(chunk, run)
-        self._executor.count_chunks(grant, -1)
-        if chunk.error is not None:
-            raise _error_for(run, chunk.error.with_traceback(chunk.traceback), len(chunk.members) - 1)
-        if isinstance(result := chunk.results[run], BaseException):
-            raise result
-        return result
+            self._make_ready(self._filling.pop(kind))
+        elif self._is_stopping:
+            self._make_ready(chunk)
+        else:
+            left = self.slots - sum([len(each.members) for each in self._filling.values()])
+            if left <= len(self._long_jobs) and left <= sum(key in self.runs for key in self._long_jobs):
+                self._make_ready(max(self._filling.values(), key=lambda each: len(each.members)))
+        return chunk
 
-    def _leave(self, chunk: _Chunk, run: HandlerRun) -> None:
-        del chunk.members[run], chunk.waits[run]
-        self._executor.count_chunks(run.grant, -1)
-        if not chunk.members:
-            self._close(chunk)
+    def _leave(self, chunk: _Chunk, member: Member, error: asyncio.CancelledError) -> None:
+        member.result, member.failed_call, member.has_outcome = error, None, True
+        del chunk.members[member.run]
+        if not chunk.members and self._filling.get(chunk.kind) is chunk:
+            self._make_ready(self._filling.pop(chunk.kind))  # cancels its timer
 
-    def _close(self, chunk: _Chunk) -> None:
-        del self._filling[chunk.kind]
-        if chunk.timer is not None:
-            chunk.timer.cancel()
+    def _end_wait(self, chunk: _Chunk, since: int) -> None:
+        """Later chunks do not wait for the slots of the jobs that have outlasted this whole wait."""
+        self._long_jobs = [
+            key
+            for key, run in self.runs.copy().items()
+            if run.definition.chunking is None and (run.began or inf) <= since
+        ]
+        self._make_ready(chunk)
 
-    def _stop_member(self, chunk: _Chunk, run: HandlerRun) -> None:
-        """Cancel the call once no job wants it any more. A timeout counts for all of its jobs."""
-        run.context.cancelled.set()
-        if run in chunk.stopped and chunk.stopped[run] is run.stop:
-            return
-        chunk.stopped[run] = run.stop
-        if run.stop is StopReason.TIMED_OUT:
-            for other in chunk.members:
-                if other.stop is None:
-                    self._stop(other.key, StopReason.TIMED_OUT)
-        if chunk.task is not None and len(chunk.stopped) == len(chunk.members):
-            chunk.task.cancel()
+    def _count_timeout(self, job_id: str) -> None:
+        self._timeouts[job_id] = self._timeouts.pop(job_id, 0) + 1
+        if len(self._timeouts) > _MAX_TIMED_OUT:
+            del self._timeouts[next(iter(self._timeouts))]
 
-    def _begin(self, chunk: _Chunk) -> None:
-        self._close(chunk)
-        members = list(chunk.members)
-        self._executor.share_call(members[0], members)
-        try:
-            if inspect.iscoroutinefunction(members[0].definition.function):
-                chunk.task = self._executor.create_chunk_task(members, self._loop, _await_handler(chunk))
-                chunk.task.add_done_callback(lambda _: _end(chunk))
-            else:
-                self._executor.submit_chunk(members, partial(self._call_in_thread, chunk))
-        except Exception as error:  # noqa: BLE001  no thread can start; the other jobs must not wait forever
-            chunk.error = error
-            _end(chunk)
+    # Turns
 
-    def _call_in_thread(self, chunk: _Chunk) -> None:
-        try:
-            _take(chunk, call_with_hooks(self._hooks, partial(_call_handler, chunk)))
-        except BaseException as error:  # noqa: BLE001  each job gets it
-            chunk.error = error
-        self._calls.call_soon(partial(_end, chunk))
+    def _make_ready(self, chunk: _Chunk) -> None:
+        if not chunk.is_ready:
+            chunk.is_ready = True
+            _cancel_timer(chunk)
+            chunk.turns.ready.append(chunk)
+            self._give_turns(chunk.turns, chunk.chunking.calls)
+            self._warn_of_small_chunks(chunk)
 
+    def _give_turns(self, turns: _Turns, calls: int | None) -> None:
+        """No turn begins during a pause, or its call would use up the quota for which the pause waits."""
+        while turns.ready and not turns.pauses and len(turns.running) < (calls or inf):
+            chunk = turns.ready.popleft()
+            if self._filling.get(chunk.kind) is chunk:
+                del self._filling[chunk.kind]
+            if members := waiting(list(chunk.members.values())):
+                turns.running.add(chunk)
+                chunk.plan = search(members) if calls else iter([members])
+                self._continue(chunk)
 
-def _call_handler(chunk: _Chunk) -> Any:
-    definition, runs = chunk.kind[0], list(chunk.members)
-    first_of_chunk.set(runs[0].context)
-    handler_clock.set(runs[0].context._now)  # noqa: SLF001
-    lists = {definition.signature.parameters[0].name: list(chunk.members.values())}
-    if definition.contexts_name is not None:
-        lists[definition.contexts_name] = [run.context for run in runs]
-    return definition.function(**lists)
+    def _continue(self, chunk: _Chunk) -> None:
+        for part in chunk.plan:
+            if part is PAUSE:
+                delay = next(iter(chunk.members)).grant.retry.delay_after(1) / SECOND
+                self._wait(chunk, min(PAUSE_SECONDS, delay), self._resume)
+                chunk.turns.pauses += 1
+                return
+            if members := waiting(part):
+                self._start_call(chunk, members)
+                return
+        self._end_turn(chunk)
 
+    def _resume(self, chunk: _Chunk) -> None:
+        chunk.turns.pauses -= 1
+        self._continue(chunk)
+        self._give_turns(chunk.turns, chunk.chunking.calls)
 
-async def _await_handler(chunk: _Chunk) -> None:
-    try:
-        with around_async_handler if uses_django() else nullcontext():
-            _take(chunk, await _call_handler(chunk))
-    except BaseException as error:  # noqa: BLE001  each job gets it
-        chunk.error = error
+    def _end_turn(self, chunk: _Chunk) -> None:
+        for member in chunk.members.values():
+            if member.failed_call is not None and member.call is None and not member.released.done():
+                member.release()
+        chunk.turns.running.remove(chunk)
+        if chunk.turns.ready and not self._is_stopping:
+            self._refill(chunk.turns.ready[0])
+        self._give_turns(chunk.turns, chunk.chunking.calls)
 
+    def _refill(self, chunk: _Chunk) -> None:
+        """Wait for the slots that a turn has just freed. Otherwise each small chunk would cause the next."""
+        if chunk.lacked_slots and not chunk.has_refilled and self._filling.get(chunk.kind) is chunk:
+            chunk.turns.ready.remove(chunk)
+            chunk.is_ready, chunk.has_refilled = False, True
+            self._wait(chunk, chunk.chunking.wait, self._make_ready)
 
-def _take(chunk: _Chunk, returned: object) -> None:
-    """Raises `TypeError` unless it is certain which result belongs to which job."""
-    results = [None] * len(chunk.members) if returned is None else returned
-    if not isinstance(results, list | tuple) or len(results) != len(chunk.members):
-        found = plural(len(results), "item") if isinstance(results, list | tuple) else type(results).__name__
-        raise TypeError(
-            f"the handler got {plural(len(chunk.members), 'job')} and returned {found}; it must return None,"
-            " or a list with an output or an exception for each job"
+    def _wait(self, chunk: _Chunk, seconds: float, then: Callable[[_Chunk], None]) -> None:
+        self._set_timer(chunk, seconds if self.executor.lets_chunks_wait else 0, then)
+
+    def _set_timer(self, chunk: _Chunk, seconds: float, then: Callable[[_Chunk], None]) -> None:
+        """In a harness, the variables of a job select the virtual clock."""
+        chunk.timer = next(iter(chunk.members.values())).variables.run(
+            self.loop.call_later, seconds, then, chunk
         )
-    chunk.results = dict(zip(chunk.members, results, strict=True))
+
+    def _warn_of_small_chunks(self, chunk: _Chunk) -> None:
+        turns, size = chunk.turns, min(chunk.chunking.size, self.slots)
+        if chunk.chunking.calls or turns.has_warned or len(self.runs) < self.slots:
+            return
+        # So many chunks are on average less than half full.
+        if len(turns.running) * size > 2 * self.slots:
+            turns.has_warned = True
+            logger.warning(
+                "All slots are taken while %d small chunks of %s run at once. Set `calls` in @app.chunk, "
+                "such as calls=1, so that a chunk fills while it waits for its turn.",
+                len(turns.running),
+                chunk.kind[0].wire_name,
+            )
+
+    # Calls
+
+    def _start_call(self, chunk: _Chunk, members: list[Member]) -> None:
+        call, definition, runs = ChunkCall(members, self.decode), chunk.kind[0], [m.run for m in members]
+        for member in members:
+            member.call = call
+        if chunk.chunking.calls and definition.timeout:
+            for run in runs:
+                self.set_timeout(run, definition.timeout)
+            # The waiting jobs have no timeout, so a call that hangs must not keep its turn forever.
+            self._set_timer(chunk, 2 * definition.timeout, self._end_turn)
+        end = partial(self._end_call, chunk, call)
+        try:
+            if self.metrics is not None:
+                self.metrics.chunk(definition.wire_name, len(runs))
+            self.executor.share_call(runs[0], runs)
+            if inspect.iscoroutinefunction(definition.function):
+                call.task = self.executor.create_chunk_task(runs, self.loop, call.run_as_task())
+                call.task.add_done_callback(lambda _: end())
+            else:
+                then = partial(self.to_loop.call_soon, end)
+                self.executor.submit_chunk(runs, partial(call.run_in_thread, self.hooks, then))
+        except Exception as error:  # noqa: BLE001  no thread can start; the other jobs must not wait forever
+            call.error = error
+            self.loop.call_soon(end)
+
+    def _end_call(self, chunk: _Chunk, call: ChunkCall) -> None:
+        _cancel_timer(chunk)
+        has_turn, is_first = chunk in chunk.turns.running, call.members[0].failed_call is None
+        call.settle(may_repeat=has_turn and chunk.chunking.calls is not None)
+        if call.error is not None and (left := waiting(call.members)):
+            for member in left:
+                self.set_timeout(member.run, None)
+            if is_first:  # if a further call succeeds, nothing else shows the error
+                logger.warning(
+                    "The call of %s for %s has failed, and is repeated. Error: %s",
+                    chunk.kind[0].wire_name,
+                    plural(len(call.members), "job"),
+                    escape(failure_text(call.error, left[0].run.redact).error),
+                )
+        if has_turn:
+            self._continue(chunk)
 
 
-def _end(chunk: _Chunk) -> None:
-    if not chunk.results:  # without an error, the task was cancelled before it began
-        chunk.error = asyncio.CancelledError() if chunk.error is None else chunk.error
-        chunk.traceback = chunk.error.__traceback__
-    waits, chunk.waits, chunk.task = chunk.waits, {}, None
-    for each in waits.values():
-        if not each.cancelled():
-            each.set_result(None)
-
-
-def _error_for(run: HandlerRun, error: BaseException, others: int) -> BaseException:
-    """An error of a shared call must not end a job, because another job may have caused it."""
-    is_decided = run.stop in (StopReason.CANCELLED, StopReason.LEASE_LOST)
-    if not others or is_decided or forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
-        return error
-    message = f"the call with {plural(others, 'other job')} raised {failure_text(error, run.redact).error}"
-    retry = TryAgain(message, delay=run.grant.retry.delay_after(run.grant.charged) / SECOND)
-    retry.__cause__ = error
-    return retry
+def _cancel_timer(chunk: _Chunk) -> None:
+    if chunk.timer is not None:
+        chunk.timer.cancel()

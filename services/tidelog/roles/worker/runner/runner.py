@@ -159,7 +159,18 @@ class Runner:
         self._may_linger = may_linger
         self._warned: dict[Hashable, None] = {}
         self._runs: dict[LeaseKey, HandlerRun] = {}
-        self._chunks = Chunks(loop, self._executor, self._calls, registry.thread_hooks, slots, self.stop)
+        self._chunks = Chunks(
+            loop=loop,
+            executor=self._executor,
+            to_loop=self._calls,
+            hooks=registry.thread_hooks,
+            slots=slots,
+            runs=self._runs,
+            stop=self.stop,
+            set_timeout=self._set_timeout,
+            decode=_arguments,
+            metrics=metrics,
+        )
 
     def perform(self, action: Action) -> None:
         """Do what the driver decided."""
@@ -327,6 +338,13 @@ class Runner:
         on_hanging = None if self.scoreboard is None else self.scoreboard.begin(run)
         self._on_event(Began(run.key, run.definition.timeout, run.log, on_hanging))
         return True
+
+    def _set_timeout(self, run: HandlerRun, timeout: float | None) -> None:
+        """Start the timeout of an attempt again, or suspend it (None)."""
+        if run.definition.timeout and run.stop in (None, StopReason.CANCELLED) and run.key in self._runs:
+            board = self.scoreboard
+            on_hanging = None if board is None else board.begin(run, is_waiting=timeout is None)
+            self._on_event(Began(run.key, timeout, run.log, on_hanging))
 
     def _end(self, run: HandlerRun, outcome: Outcome | None) -> None:
         if self._runs.pop(run.key, None) is None:

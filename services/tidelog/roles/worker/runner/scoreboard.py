@@ -119,9 +119,9 @@ class Scoreboard(HandlerExecutor):
         self.put(run.key, entry)
         return entry
 
-    def begin(self, run: HandlerRun) -> Callable[[], str]:
-        """Record that a handler is about to begin. Returns its `Began.on_hanging`."""
-        entry = self._attempts[run.key] = self.add(run, time.monotonic())
+    def begin(self, run: HandlerRun, *, is_waiting: bool = False) -> Callable[[], str]:
+        """Record that a handler is about to begin, or waits for a turn. Returns its `Began.on_hanging`."""
+        entry = self._attempts[run.key] = self.add(run, None if is_waiting else time.monotonic())
         return partial(self._on_hanging, entry, run.redact)
 
     def share_call(self, first: HandlerRun, members: Iterable[HandlerRun]) -> None:

@@ -1,0 +1,239 @@
+"""With `calls`, chunks stay full and spare the service, despite limits, outages and bad items."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import threading
+from dataclasses import dataclass, field
+
+import pytest
+from tests.testing.test_chunks import add, call_twice, ends
+
+from tidelog import App, GiveUp, JobContext, Retry, Snooze, TryAgain
+from tidelog.testing import Harness, WorkerSettings
+
+
+@dataclass
+class Service:
+    """Takes `rate` calls a second outside of its `outage`, and fails a call that has a `bad` item."""
+
+    rate: float = math.inf
+    outage: tuple[float, float] = (0, 0)
+    bad: tuple[int, ...] = ()
+    seconds: float = 0.1
+    refusal: object = ConnectionError
+    calls: list = field(default_factory=list)
+    served: list = field(default_factory=list)
+    accepted: list = field(default_factory=list)
+    at_once: int = 0
+    most_at_once: int = 0
+
+    async def ask(self, numbers: list[int]) -> list[int]:
+        self.calls.append((now := asyncio.get_running_loop().time(), numbers))
+        is_down = self.outage[0] <= now < self.outage[1]
+        if not (refuses := is_down or sum(now - each < 1 for each in self.accepted) >= self.rate):
+            self.accepted.append(now)
+        self.at_once += 1
+        self.most_at_once = max(self.most_at_once, self.at_once)
+        await asyncio.sleep(self.seconds)
+        self.at_once -= 1
+        if refuses:
+            raise self.refusal()
+        if set(numbers) & set(self.bad):
+            raise ValueError("a bad item")
+        self.served.append(numbers)
+        return numbers
+
+
+def serving(handler, app=None, *, size=8, calls=1, slots=None, patience=60, **options):
+    work = (app := app or App()).chunk("work", size=size, calls=calls, **{"wait": 0.1, **options})(handler)
+    settings = WorkerSettings(concurrency=slots or size * (1 + (calls or 1)))
+    return Harness(app, worker=settings, patience=patience), work
+
+
+async def run(service, delays, **options):
+    """Run a job for each delay, and check that exactly the bad ones are dead-lettered. Returns the others."""
+    h, work = serving(service.ask, **options)
+    async with h:
+        ids = [await h.enqueue(work.job(n), key=f"{n:03}", delay=delay) for n, delay in enumerate(delays)]
+        await h.run_until_idle()
+        expected = [("DeadLettered", None) if n in service.bad else ("Succeeded", n) for n in range(len(ids))]
+        assert [(state, output) for state, _, output in ends(h)] == expected
+        return h.jobs(state="Succeeded")
+
+
+def seconds_of(job):
+    return (job.terminal_at - job.enqueued_at) / 1e6
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("limit", [{"seconds": 0.5}, {"rate": 2}])
+@pytest.mark.parametrize(("calls", "slots"), [(1, 16), (1, 32), (2, 48)])
+async def test_a_burst_after_random_arrivals_has_full_chunks(seed, limit, calls, slots):
+    rng, service = random.Random(seed), Service(**limit)  # noqa: S311
+    await run(
+        service, [rng.uniform(0, 10) for _ in range(60)] + [10] * 300, size=16, calls=calls, slots=slots
+    )
+    sizes = [len(numbers) for _, numbers in service.calls if max(numbers) >= 60]
+    assert sum(sizes) / len(sizes) >= 0.9 * 16
+
+
+@pytest.mark.parametrize("seed", range(24))
+async def test_generated_limits_outages_and_bad_items_take_bounded_calls_and_time(seed):
+    rng = random.Random(seed)  # noqa: S311
+    size, calls, start, down = (
+        rng.choice([4, 16, 32]),
+        rng.randint(1, 2),
+        rng.randint(0, 6),
+        rng.choice([0, 5, 40]),
+    )
+    delays = [rng.uniform(0, 5) for _ in range(10)] + [5] * 4 * size
+    bad = tuple(rng.sample(range(len(delays)), rng.randint(0, 3)))
+    service = Service(rng.choice([2, 5, math.inf]), (start, start + down), bad)
+    healthy = await run(service, delays, size=size, calls=calls, timeout=1)
+    assert service.most_at_once <= calls
+    assert max(len(numbers) for _, numbers in service.calls) <= size
+    assert sum(map(len, service.served)) == len(healthy)
+    in_outage = sum(start <= at < start + down for at, _ in service.calls)
+    assert in_outage <= calls * (2.5 * down + 2)
+    # Each of at most 14 chunks may be refused once. A search takes up to five calls for each halving, and an
+    # outage may begin one for each turn.
+    most_calls = 2 * 14 + (len(bad) + calls * bool(down)) * 5 * size.bit_length()
+    assert sum(not set(numbers) <= set(bad) for _, numbers in service.calls) - in_outage <= most_calls
+    assert max(map(seconds_of, healthy)) <= 6 + 2 * down + most_calls / 2
+
+
+@pytest.mark.parametrize(
+    ("refusal", "each"),
+    [(ConnectionError, 3), (lambda: Snooze(delay=30), 1), (lambda: TryAgain(delay=30), 1)],
+)
+async def test_an_outage_neither_multiplies_the_calls_nor_shrinks_the_chunks(refusal, each):
+    service = Service(outage=(0, 110), refusal=refusal)
+    jobs = await run(service, [0] * 96, size=32)
+    assert list(map(len, service.served)) == [32] * 3
+    assert len(service.calls) == 3 + each * sum(job.attempt - 1 for job in jobs) / 32
+
+
+@pytest.mark.parametrize("bad", range(8))
+async def test_a_bad_item_costs_its_neighbours_at_most_two_retry_delays(bad):
+    healthy = await run(Service(bad=(bad,), seconds=0), [0] * 8)
+    assert max(job.attempt for job in healthy) <= 2
+    assert max(map(seconds_of, healthy)) <= 2 + 4
+
+
+async def test_a_bad_item_is_found_although_the_handler_snoozes_at_a_tight_limit():
+    await run(Service(rate=1, bad=(1,), refusal=lambda: Snooze(delay=1)), [0] * 8, retry=Retry(3, delays=[0]))
+
+
+async def test_last_attempts_take_turns_and_survive_the_limit():
+    await run(service := Service(rate=2, outage=(0, 3)), [0] * 8, retry=Retry(2))
+    assert (service.served, service.most_at_once) == ([[n] for n in range(8)], 1)
+
+
+async def test_waiting_does_not_count_towards_the_timeout():
+    healthy = await run(Service(seconds=4, bad=(3,)), [0] * 23, slots=30, wait=4, timeout=5)
+    assert {job.attempt for job in healthy} == {1}
+
+
+async def test_middleware_may_call_the_handler_twice_at_once():
+    await run(service := Service(), [0] * 3, app=App(middleware=[call_twice]), timeout=5)
+    assert (sum(map(len, service.served)), service.most_at_once) == (6, 1)
+
+
+@pytest.mark.parametrize(("before", "after"), [(60, 0), (0, 60)])
+async def test_middleware_still_times_out(before, after, caplog):
+    async def slow(_, call_next):
+        await asyncio.sleep(before)
+        await call_next()
+        await asyncio.sleep(after)
+
+    h, work = serving(Service().ask, App(middleware=[slow]), timeout=5)
+    async with h:
+        await add(h, work, [0])
+        await h.advance(6)
+    assert "Error: TimedOut" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("cancelled", "served"), [([2], [[0, 1], [3], [4]]), ([2, 3, 4], [[0, 1]]), ([0, 1], [[2, 3], [4]])]
+)
+async def test_jobs_that_are_cancelled_before_a_turn_or_in_a_pause_block_nothing(cancelled, served):
+    h, work = serving((service := Service(outage=(0, 1))).ask, size=2, slots=10)
+    async with h:
+        ids = await add(h, work, range(5))
+        await h.advance(0.5)
+        for number in cancelled:
+            await h.cancel(ids[number])
+        await h.run_until_idle()
+        assert (service.served, len(h.jobs(state="Cancelled"))) == (served, len(cancelled))
+
+
+async def test_a_further_call_sees_nothing_of_the_failed_one(caplog):
+    sizes = []
+
+    def handler(contexts: list[JobContext], rows: list[list[int]]) -> list[int]:
+        sizes.append(len(rows))
+        for ctx in contexts:
+            ctx.follow_up("next", queue="later")
+        if 1 in (numbers := [row.pop() for row in rows]):
+            raise GiveUp("bad")
+        return numbers
+
+    h, work = serving(handler)
+    async with h:
+        await add(h, work, [[0], [1], [2]])
+        await h.advance(3)
+        assert ends(h)[:3] == [("Succeeded", 1, 0), ("DeadLettered", 1, None), ("Succeeded", 1, 2)]
+        assert (len(h.jobs(queue="later")), sizes) == (2, [3, 3, 1, 1, 1])
+    assert caplog.text.count("has failed, and is repeated") == 1
+
+
+async def test_an_item_that_times_out_gets_ever_fewer_neighbours():
+    sizes = []
+
+    async def handler(numbers: list[int]) -> None:
+        if 0 in numbers:
+            sizes.append(len(numbers))
+            await asyncio.sleep(60)
+
+    h, work = serving(handler, timeout=5)
+    async with h:
+        await add(h, work, range(8))
+        await h.run_until_idle()
+        assert (sizes[:4], len(h.jobs(state="Succeeded"))) == ([8, 4, 2, 1], 7)
+
+
+async def test_a_thread_that_hangs_loses_its_turn_after_twice_the_timeout():
+    may_end, has_turn = threading.Event(), threading.Event()
+
+    def handler(numbers: list[int]) -> None:
+        has_turn.set() if numbers[0] else may_end.wait(60)
+
+    h, work = serving(handler, size=1, timeout=10, retry=Retry(2, delays=[100]), patience=0.05)
+    async with h:
+        await add(h, work, range(2))
+        await h.advance(19)
+        assert ends(h) == [("Scheduled", 1, None), ("Leased", 1, None)]
+        await h.advance(1)
+        assert await asyncio.to_thread(has_turn.wait, 30)
+        may_end.set()
+
+
+async def test_two_handlers_have_their_own_turns_and_keep_full_chunks():
+    app, first, second = App(), Service(seconds=1), Service(seconds=1)
+    other = app.chunk("other", size=8, wait=0.1, calls=1)(second.ask)
+    h, work = serving(first.ask, app, slots=32)
+    async with h:
+        await h.enqueue_many(each.job(n) for n in range(80) for each in (work, other))
+        await h.advance(10)
+    assert list(map(len, first.served + second.served)) == [8] * 20
+
+
+@pytest.mark.parametrize(
+    ("calls", "gap", "warnings"), [(None, 0.2, 1), (None, 0, 0), (None, 1, 0), (1, 0.2, 0)]
+)
+async def test_a_worker_whose_slots_are_full_of_small_chunks_warns_once(calls, gap, warnings, caplog):
+    await run(Service(seconds=10), [gap * n for n in range(40)], calls=calls)
+    assert caplog.text.count("Set `calls`") == warnings
