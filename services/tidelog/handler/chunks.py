@@ -64,6 +64,11 @@ class ChunkContext(JobContext[Any]):
         self._earlier_follow_ups: dict[str, JsonBytes] = dict(self._follow_ups)
         return self
 
+    def after_calls(self, variables: Context) -> None:
+        """The variables refer to this context, so only the garbage collector could free both."""
+        if variables is self._variables:
+            del self._variables
+
     @cached_property
     def client(self) -> Client:
         return enqueueing_within(super().client, self._as_this_job)

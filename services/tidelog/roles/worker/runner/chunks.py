@@ -14,9 +14,9 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
-from tidelog.handler.chunks import Chunking
+from tidelog.handler.chunks import ChunkContext, Chunking
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
 from tidelog.handler.hooks import ThreadHook
@@ -123,6 +123,8 @@ class Chunks:
                 elif not member.has_outcome:
                     self._leave(chunk, member, error)
         self.executor.count_chunks(run.grant, -1)
+        if run.definition.contexts_name is not None:
+            cast("ChunkContext", run.context).after_calls(member.variables)
         if chunking.calls:
             self.set_timeout(run, run.definition.timeout)  # for the rest of the middleware
         if member.failed_call is not None:
