@@ -1,12 +1,14 @@
 """Jobs in chunks beside the same jobs alone: `python -m bench.chunks`.
 
 One worker works off a backlog. The inserts go into another Postgres, through a pool of ten connections.
+Then jobs arrive at random times, followed by a burst, for a service that takes two calls a second.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,12 +27,14 @@ from tidelog import App, JobContext, NewJob
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 _SIZE, _WAIT, _SLOTS = 100, 0.5, 200
+_SINGLES, _BURST, _SERVICE_SIZE = 60, 400, 20
+_service = asyncio.Lock()
 _DATABASE = "BENCH_CHUNKS_DATABASE"
 
 
 async def _pool(_: App) -> AsyncIterator[asyncpg.Pool[Any]]:
     async with asyncpg.create_pool(os.environ[_DATABASE], min_size=10, max_size=10) as pool:
-        await pool.execute("CREATE TABLE rows (number bigint)")
+        await pool.execute("CREATE TABLE IF NOT EXISTS rows (number bigint)")
         yield pool
 
 
@@ -63,6 +67,36 @@ async def insert_chunked(contexts: list[JobContext[Any]], number: list[int]) -> 
     return [len(number)] * len(number)
 
 
+async def ask_service(in_burst: list[bool]) -> list[int]:
+    """Wait for a service that serves one call at a time. Only the jobs of the burst get the size."""
+    async with _service:
+        await asyncio.sleep(0.5)
+    return [len(in_burst) * each for each in in_burst]
+
+
+for _calls in (None, 1):
+    app.chunk(f"service-{_calls}", queue=QUEUE, size=_SERVICE_SIZE, wait=0.05, calls=_calls)(ask_service)
+
+
+async def _measure_arrivals(address: str) -> None:
+    async with installed(address) as site, site.worker(2 * _SERVICE_SIZE, "bench.chunks:app") as worker:
+        watch, seconds = await site.watch(), []
+        for calls in (None, 1):
+            name, rng = f"service-{calls}", random.Random(0)  # noqa: S311
+            for _ in range(_SINGLES):
+                await site.client.enqueue(name, {"in_burst": False}, queue=QUEUE)
+                await asyncio.sleep(rng.expovariate(8))
+            began = time.perf_counter()
+            await site.client.enqueue_many(
+                NewJob(name, {"in_burst": True}, queue=QUEUE) for _ in range(_BURST)
+            )
+            finished = await watch.succeeded(_SINGLES + _BURST, site.engine, worker)
+            seconds.append(time.perf_counter() - began)
+            size = _BURST / sum(1 / each.output for each in finished if each.output)
+            typer.echo(f"arrivals, calls={calls}: the burst's chunks are {size / _SERVICE_SIZE:.0%} full")
+        typer.echo(f"arrivals: with calls=1, the burst takes {seconds[1] / seconds[0]:.2f} times as long")
+
+
 async def _measure(address: str, jobs: int, rounds: int) -> None:
     async with installed(address) as installation, installation.worker(_SLOTS, "bench.chunks:app") as worker:
         client, watch = installation.client, await installation.watch()
@@ -93,6 +127,7 @@ async def _with_database(address: str, jobs: int, rounds: int) -> None:
         try:
             with patch.dict(os.environ, {_DATABASE: server.dsn}):
                 await _measure(address, jobs, rounds)
+                await _measure_arrivals(address)
         finally:
             await server.stop()
 
