@@ -41,7 +41,7 @@ _WAKE: Final = (
     f"SELECT NOT pg_try_advisory_xact_lock({HOLDING_LOCK}),"
     f" CASE WHEN $1 AND NOT pg_is_in_recovery() THEN pg_notify('{_CHANNEL}', '') END"
 )
-_DATABASE: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
+DATABASE_ID: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
 
 
 class Waker:
@@ -124,11 +124,11 @@ class Listener:
             await connector.close()
 
     async def _listen(self) -> None:
-        database = await self._postgres.run(lambda connection: connection.fetchval(_DATABASE))
+        database = await self._postgres.run(lambda connection: connection.fetchval(DATABASE_ID))
         for connector in self._connectors:
             connection = self._connection = await connector.connect()
             is_direct = connector.server is not None and not connector.server.is_pooled
-            if is_direct and await connection.fetchval(_DATABASE) == database:
+            if is_direct and await connection.fetchval(DATABASE_ID) == database:
                 await connection.add_listener(_CHANNEL, self._hear)
                 connection.add_termination_listener(lambda _: self._woken.set())
                 return

@@ -90,12 +90,14 @@ async def initialise(
                 await check_complete(log, settings.topics)
                 existing = await log.describe_topics(names)
                 specs = settings.topics.specs_beside(existing, settings.partitions, reply_partitions)
-            if settings.log != settings.postgres:
+            if settings.kafka is not None:
                 await create_outbox(settings, reporter)
             if settings.log_retention is not None:  # a cluster may refuse to keep records forever
                 kept, history = topic_retention(settings.log_retention), settings.topics.history
                 specs = [replace(s, retention_seconds=kept) if s.name in history else s for s in specs]
             created = await log.create_topics(specs)
+            if settings.kafka is None and settings.log != settings.postgres:
+                await create_outbox(settings, reporter)  # only now, since both may name the same database
             if settings.log_retention is not None:
                 await set_retention(log, settings, settings.log_retention)
             if was_imported:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.util.clock import gather
 from tidelog.util.formatting import plural, span
+from tidelog_events.errors import TidelogError
 from tidelog_events.instants import SECOND, Instant
 
 if TYPE_CHECKING:
@@ -21,7 +23,23 @@ async def outbox_statuses(settings: Settings) -> list[OutboxStatus]:
     """What waits in each outbox."""
     from tidelog.log.postgres.outbox import outbox_status  # loads the client of Postgres
 
-    return await gather(outbox_status(address, settings.topics.commands) for address in settings.outboxes)
+    addresses = settings.outbox if await _has_one_database(settings) else settings.outboxes
+    return await gather(outbox_status(address, settings.topics.commands) for address in addresses)
+
+
+async def _has_one_database(settings: Settings) -> bool:
+    """Whether the log and the tables have two addresses of the same database, such as that of a pooler."""
+    from tidelog_projections.postgres.wakeups import DATABASE_ID
+    from tidelog_projections.projection import Projection
+
+    async def identify(address: str) -> object:
+        async with await Projection.connect(address, retry_seconds=0, statement_seconds=2) as tables:
+            return await tables.read(lambda connection: connection.fetchval(DATABASE_ID))
+
+    if settings.kafka is None and settings.log != settings.postgres:
+        with suppress(TidelogError):  # the status then has the error
+            return await identify(settings.postgres) == await identify(settings.log)
+    return False
 
 
 async def check_outboxes(context: CheckContext) -> list[Finding]:

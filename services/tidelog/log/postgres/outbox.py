@@ -192,8 +192,8 @@ async def _find_topic(log: PostgresLog, commands: str, *, create: bool) -> Topic
     if retention is not None:
         raise HoldsLog(
             f"Postgres at {log.address} has a log of its own with the topic {commands}. Jobs that are"
-            " enqueued there in SQL go to that log. If it is the one of this installation, write TIDELOG_LOG"
-            " and TIDELOG_POSTGRES in the same way."
+            " enqueued there in SQL go to that log. If it is the one of this installation, for example"
+            " behind a pooler, that does no harm."
         )
     return topic
 
