@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from uuid import uuid4
 
+import psycopg
 import pytest
 from tests.cli.running import Installation
+from tests.providers.postgres import create_database, drop_database
 
 from tidelog import App, Settings
 
@@ -103,3 +106,22 @@ def test_it_cannot_be_combined_with_reload(tmp_path):
     with Installation.at(tmp_path).start("up", "shop:app", "--until-empty", "--reload") as up:
         up.expect("either --reload or --until-empty")
         assert up.end() == 2
+
+
+async def test_up_waits_for_the_jobs_in_an_outbox(installation, postgres_server):
+    other = await create_database(postgres_server)
+    with installation.having(outbox=other).start("up", "nightly:app", "--until-empty", "--no-monitor") as up:
+        up.expect("Jobs in an outbox are not forwarded")
+        up.expect("Tidelog is up")
+        up.signal(signal.SIGSTOP)
+        try:
+            with installation.start("outbox", "init", other) as init:
+                assert init.end() == 0
+            prefix = installation.variables["TIDELOG_PREFIX"]
+            with psycopg.connect(other) as connection:
+                connection.execute("SELECT tidelog.enqueue('note', prefix => %s)", [prefix])
+            assert not any("serves the queues" in line for line in up.said)
+        finally:
+            up.signal(signal.SIGCONT)
+        assert (up.end(), len(up.output().split())) == (0, 1)
+    await drop_database(postgres_server, other)

@@ -292,6 +292,7 @@ async def up(
         await _run_and_reload("up", options, lifeline)
         return
     from tidelog.cli.progress import TERMINAL
+    from tidelog.roles.projector.relay import until_forwarded
     from tidelog.roles.worker.settings import WorkerLimits
     from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
     from tidelog.runtime.monitor_role import monitor_beside
@@ -314,6 +315,8 @@ async def up(
     async def announce(is_ready: asyncio.Event) -> None:
         await _announce(settings, is_ready)
         is_up.set()
+        for address in settings.outboxes if until_empty else ():
+            await until_forwarded(address, settings.topics)
 
     async with (
         _initialised(app, lifeline) as first_connection,

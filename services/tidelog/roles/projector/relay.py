@@ -83,3 +83,18 @@ class Relay:
                         self._backoff.reset()
         finally:
             await producer.close()
+
+
+async def until_forwarded(address: str, topics: Topics) -> None:
+    """Wait until a relay has forwarded the jobs that an outbox has now. The relay logs the errors."""
+    while True:
+        try:
+            async with await Outbox.open(address, topics.commands, create=False) as outbox:
+                newest = await outbox.newest_id()
+                while newest is not None and await outbox.newest_id(newest) is not None:  # noqa: ASYNC110
+                    await asyncio.sleep(_WAIT_SECONDS)
+                return
+        except HoldsLog:
+            return
+        except TidelogError:
+            await asyncio.sleep(1)
