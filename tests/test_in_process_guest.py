@@ -7,6 +7,7 @@ import socket
 import subprocess
 import threading
 from contextlib import AsyncExitStack
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import anyio
@@ -14,6 +15,7 @@ import asyncpg
 import httpx
 import pytest
 from tests.cli.running import SECONDS, Installation, wait_until
+from tests.providers.postgres import in_database
 
 from tidelog import App, ObserverContext, Retry, Settings, TidelogError, health, running
 from tidelog.monitor.app import Access, monitor_app
@@ -279,7 +281,7 @@ async def test_statements_share_a_connection_unless_one_is_stuck(settings, monke
             ][0]
 
         monkeypatch.setattr("tidelog_projections.postgres.sparing._PATIENCE_SECONDS", SECONDS)
-        assert len(set(await asyncio.gather(*(backend() for _ in range(20))))) == 1
+        assert len(set(await asyncio.gather(*(backend() for _ in range(20))))) == (1 if kind == "log" else 2)
         monkeypatch.setattr("tidelog_projections.postgres.sparing._PATIENCE_SECONDS", 0.01)
         await own.execute("SELECT pg_advisory_lock(1)")
         stuck = asyncio.create_task(backend("pg_advisory_xact_lock(1)"))
@@ -304,3 +306,12 @@ async def test_a_dashboard_takes_the_database_of_its_application_unless_one_is_n
     browser = httpx.AsyncClient(transport=httpx.ASGITransport(monitor), base_url="http://localhost")
     async with running(app), monitor.router.lifespan_context(monitor), browser:
         assert (await browser.get("/api/v1/jobs")).status_code == status
+
+
+async def test_a_new_installation_may_have_its_tables_behind_a_pooler(settings, pgbouncer, tmp_path):
+    pooled = in_database(pgbouncer, urlsplit(settings.postgres).path[1:])
+    async with running(shop(settings.model_copy(update={"postgres": pooled}))) as client:
+        await work(client)
+    installation = Installation.at(tmp_path).having(log=settings.log, postgres=pooled)
+    with installation.start("doctor", "--only", "outbox") as doctor:
+        assert doctor.end() == 0, doctor.output()

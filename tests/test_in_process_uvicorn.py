@@ -133,7 +133,7 @@ def test_four_processes_on_a_small_postgres(tmp_path, free_port):
 
     def trickle():
         while not has_reloaded.wait(0.05):
-            enqueue(timeout=5)  # a crash of the leader takes twice as long
+            enqueue(timeout=3)
 
     with running_server() as postgres:
         postgres.sql("ALTER SYSTEM SET max_connections = 40")
@@ -168,8 +168,10 @@ def test_four_processes_on_a_small_postgres(tmp_path, free_port):
             postgres.start()
             enqueue(count=100)
             finish()
-            members = "tidelog_log.groups g, tidelog_log.living_members(g.id)"
-            wait_until(lambda: len(postgres.sql(f"SELECT DISTINCT left(member, -32) FROM {members}")) == 1)
+            hosts = (
+                "SELECT DISTINCT left(member, -32) FROM tidelog_log.groups, tidelog_log.living_members(id)"
+            )
+            wait_until(lambda: len(postgres.sql(hosts)) == 1)
 
             (tmp_path / "down").touch()
             wait_until(lambda: all("cache is down" in problems().get("worker", "") for _ in range(20)))
@@ -192,5 +194,6 @@ def test_four_processes_on_a_small_postgres(tmp_path, free_port):
                     set((tmp_path / name).read_text().split()) == set(ids) for name in ("audit", "alerts")
                 )
             )
-            server.stop()
+            server.signal(signal.SIGTERM)
+            assert server.end() == 0
         assert "too many clients" not in (postgres.data / "log").read_text()

@@ -91,7 +91,7 @@ class Postgres:
             else:  # a plan that was kept from a quiet time would scan the tables during a burst
                 await connection.execute("SET plan_cache_mode = force_custom_plan")
 
-        turns = turns_if_sparing()
+        turns = turns_if_sparing(at_once=2)  # unlike appends to the log, reads are not sent in batches
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
             min_size=0,

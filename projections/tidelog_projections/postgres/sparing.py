@@ -1,12 +1,13 @@
 """Keeps a process to few connections, for web servers, which multiply each one by their processes.
 
-In a sparing pool, statements take turns on one connection. Only a statement that has waited long gets another
-one, so a lock, a slow query or a distant server delays the others by a bounded time.
+In a sparing pool, statements take turns on one or two connections. Only a statement that has waited long gets
+another one, so a lock, a slow query or a distant server delays the others by a bounded time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
@@ -14,6 +15,7 @@ from typing import Final
 SPARING_CONNECTIONS: Final = 3
 SPARING_IDLE_SECONDS: Final = 5.0
 _PATIENCE_SECONDS: Final = 0.5
+_HURRY_SECONDS: Final = 3.0
 
 _blocks: Final[list[None]] = []
 
@@ -28,16 +30,21 @@ def sparing_connections() -> Iterator[None]:
         _blocks.pop()
 
 
-def turns_if_sparing() -> Turns | None:
+def turns_if_sparing(at_once: int) -> Turns | None:
     """The turns for a new pool. None if its statements may all run at once."""
-    return Turns() if _blocks else None
+    return Turns(at_once) if _blocks else None
 
 
 class Turns:
-    """Lets the statements of a pool run one after another. Use it on one event loop."""
+    """Lets few statements of a pool run at once. Use it on one event loop."""
 
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
+    def __init__(self, at_once: int) -> None:
+        self._free = asyncio.Semaphore(at_once)
+        self._hurries_until = 0.0
+
+    def hurry(self) -> None:
+        """Let statements run without a turn for a few seconds."""
+        self._hurries_until = time.monotonic() + _HURRY_SECONDS
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
@@ -48,11 +55,11 @@ class Turns:
             nonlocal has_turn
             if has_turn:
                 has_turn = False
-                self._lock.release()
+                self._free.release()
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(_PATIENCE_SECONDS):
-                has_turn = await self._lock.acquire()
+            async with asyncio.timeout(0 if time.monotonic() < self._hurries_until else _PATIENCE_SECONDS):
+                has_turn = await self._free.acquire()
         timer = asyncio.get_running_loop().call_later(_PATIENCE_SECONDS, pass_on)
         try:
             yield

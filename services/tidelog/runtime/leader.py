@@ -31,7 +31,7 @@ from tidelog.util.together import meanwhile
 
 _logger: Final = logging.getLogger("tidelog")
 
-_POLL_SECONDS: Final = 0.2
+_POLL_SECONDS: Final = 0.1
 _HUNG_SECONDS: Final = 10.0
 """By then, the consumer groups have given up on the leader too."""
 
@@ -162,4 +162,4 @@ class Candidate:
         while True:
             if self._leads and not any(probe.hangs for probe in self._watch.probes):
                 self._lock.write(self.problems() if self._has_started else None)
-            await asyncio.sleep(2 * _POLL_SECONDS)
+            await asyncio.sleep(4 * _POLL_SECONDS)

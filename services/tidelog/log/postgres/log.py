@@ -261,6 +261,7 @@ class PostgresLog(Log):
         *,
         transaction_seconds: float = TRANSACTION_SECONDS,  # noqa: ARG002  each append is one statement
     ) -> Writer:
+        self._session.hurry()  # a takeover begins, and enqueues wait for its many statements
         ((epoch,),) = await self._session.fetch("SELECT tidelog_log.open_writer($1)", transactional_id)
         # Checked last: `move-log` pauses writers before it fences them, so one of the two has an effect.
         if any(is_paused for (is_paused,) in await self._session.fetch(_IS_PAUSED, transactional_id)):

@@ -139,7 +139,7 @@ class Session:
         self.traffic = Traffic()
         self._purpose = purpose
         self._connector = connector
-        self._turns = turns_if_sparing()
+        self._turns = turns_if_sparing(at_once=1)
         self._size = SPARING_CONNECTIONS - (listener is not None) if self._turns else _MAX_CONNECTIONS
         self._places = asyncio.Semaphore(self._size)
         self._listener_is_taken = False
@@ -363,6 +363,11 @@ class Session:
                 hint = _GRANT if isinstance(error, asyncpg.InsufficientPrivilegeError) else ""
                 raise LogError(f"Postgres at {self.address} refused: {reason}{hint}") from error
             raise OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}") from error
+
+    def hurry(self) -> None:
+        """Use all connections for a moment, even if the session is sparing."""
+        if self._turns is not None:
+            self._turns.hurry()
 
     def check_open(self) -> None:
         """Raise `LogUnavailable` after `close`."""
