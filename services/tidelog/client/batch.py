@@ -74,16 +74,13 @@ class Batch:
         """
         count, tags = 0, tags_from(self.enqueue_hooks)
         chunk: list[NewJob] = []
+        span, enqueue = self._dispatcher.span, self._dispatcher.enqueue
         async for job in without_blocking(jobs):
             chunk.append(self._member(job, None, {}).tagged(tags))
             if len(chunk) == _CHUNK_JOBS:
-                count += len(
-                    await submit_many(self._dispatcher.span, self._dispatcher.enqueue, chunk, self._timeout)
-                )
+                count += len(await submit_many(span, enqueue, chunk, self._timeout))
                 chunk = []
-        return count + len(
-            await submit_many(self._dispatcher.span, self._dispatcher.enqueue, chunk, self._timeout)
-        )
+        return count + len(await submit_many(span, enqueue, chunk, self._timeout))
 
     async def __aenter__(self) -> Self:
         if self._job is not None:

@@ -12,7 +12,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import cached_property
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Self, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Union, get_args, get_origin
 
 from tidelog.client.methods.base import enqueueing_within
 from tidelog.handler.context import JobContext
@@ -20,7 +20,6 @@ from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.signature import DefinitionError, check_handler, read_hints
 from tidelog.retry import Retry
 from tidelog.util.annotations import class_of, signature_of, without_alias
-from tidelog_events.jsontext import JsonBytes
 
 if TYPE_CHECKING:
     from tidelog.client.client import Client
@@ -54,20 +53,8 @@ class Chunking:
 class ChunkContext(JobContext[Any]):
     """The context of one job of a chunk. A step or a wait of one job would suspend or replay all of them."""
 
-    _variables = Context()
-
-    def for_call(self, variables: Context) -> Self:
-        """Take the job's context variables. If they come again, a call has failed: drop its follow-ups."""
-        if variables is self._variables:
-            self._follow_ups = dict(self._earlier_follow_ups)
-        self._variables = variables
-        self._earlier_follow_ups: dict[str, JsonBytes] = dict(self._follow_ups)
-        return self
-
-    def after_calls(self, variables: Context) -> None:
-        """The variables refer to this context, so only the garbage collector could free both."""
-        if variables is self._variables:
-            del self._variables
+    _variables: Context | None = None
+    """The job's context variables, while a call runs for the job."""
 
     @cached_property
     def client(self) -> Client:
@@ -80,8 +67,8 @@ class ChunkContext(JobContext[Any]):
     @contextmanager
     def _as_this_job(self) -> Iterator[None]:
         """Show the job's context variables to hooks and tracers. Those that the handler has set prevail."""
-        own = copy_context()
-        tokens = [variable.set(value) for variable, value in self._variables.items() if variable not in own]
+        own, of_job = copy_context(), self._variables or Context()
+        tokens = [variable.set(value) for variable, value in of_job.items() if variable not in own]
         try:
             yield
         finally:
@@ -135,18 +122,13 @@ def _result_of(hint: Any) -> Any:
     """The type of one job's result. None if the return hint is neither None, an array nor a sequence."""
     if (kind := class_of(hint)) is NoneType:
         return NoneType
-    if hasattr(kind, "tolist"):
-        return Any
-    return _item_of(hint, (kind,) if is_sequence(kind) else ())
+    return Any if hasattr(kind, "tolist") else _item_of(hint, (kind,) if is_sequence(kind) else ())
 
 
 def is_sequence(kind: object) -> bool:
     """Whether the values of a class can hold one result for each job."""
-    return (
-        isinstance(kind, type)
-        and issubclass(kind, Sequence)
-        and not issubclass(kind, str | bytes | bytearray)
-    )
+    strings = str, bytes, bytearray
+    return isinstance(kind, type) and issubclass(kind, Sequence) and not issubclass(kind, strings)
 
 
 def _item_of(hint: Any, kinds: tuple[type, ...] = (list, Sequence)) -> Any:

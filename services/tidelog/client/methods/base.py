@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
-from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
@@ -133,12 +132,8 @@ def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] 
     return view
 
 
-def enqueueing_within(view: ClientT, around: Callable[[], AbstractContextManager[None]]) -> ClientT:
-    """Make a view of a client run its enqueue hooks and its enqueues within `around`."""
-
-    def within(hook: EnqueueHook) -> Any:
-        with around():
-            return hook()
+def enqueueing_within(view: ClientT, around: Callable[[], Any]) -> ClientT:
+    """Make a view of a client run its enqueue hooks and its enqueues within a `@contextmanager`."""
 
     @contextmanager
     def span(jobs: Sequence[NewJob]) -> Iterator[None]:
@@ -147,6 +142,6 @@ def enqueueing_within(view: ClientT, around: Callable[[], AbstractContextManager
 
     dispatcher = copy(view._dispatcher)  # noqa: SLF001
     dispatcher.span = span
-    hooks = [wraps(hook)(partial(within, hook)) for hook in view.enqueue_hooks]
+    hooks = [around()(hook) for hook in view.enqueue_hooks]
     view.__dict__ = vars(view) | {"_dispatcher": dispatcher, "enqueue_hooks": hooks}
     return view

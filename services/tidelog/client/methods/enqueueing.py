@@ -155,10 +155,8 @@ class EnqueueMethods(ClientBase):
         check_on_duplicate(on_duplicate)
         given = await self._new_jobs(jobs)
         prepared = await self._dispatcher.prepared(given, timeout)  # all, before the first one is sent
-        enqueue = partial(self._dispatcher.enqueue, atomic=atomic)
-        return await submit_many(
-            self._dispatcher.span, enqueue, prepared, timeout, on_duplicate, together=atomic
-        )
+        span, enqueue = self._dispatcher.span, partial(self._dispatcher.enqueue, atomic=atomic)
+        return await submit_many(span, enqueue, prepared, timeout, on_duplicate, together=atomic)
 
     def _new_job(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:
         new = new_job(*for_store(job, payload, self.large_values), options)

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, cast
 
 from tidelog.client.building.ids import handler_clock
-from tidelog.handler.chunks import ChunkContext, is_sequence
+from tidelog.handler.chunks import is_sequence
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.waits import wait_in
 from tidelog.handler.failure import TryAgain, failure_text, verdict_on
@@ -22,49 +22,28 @@ from tidelog.roles.worker.runner.endings import Forecast, forecast
 from tidelog.roles.worker.runner.execution import HandlerRun, first_of_chunk
 from tidelog.util.formatting import plural
 from tidelog_events.instants import SECOND
+from tidelog_events.jsontext import JsonBytes
 
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """An attempt in a chunk. `variables` are those of its task, and `call` is set while one runs for it."""
+    """An attempt in a chunk. It has joined with `variables` and `follow_ups`. `call` runs for it now."""
 
     run: HandlerRun
     arguments: dict[str, object]
     variables: Context
     released: asyncio.Future[None]
+    follow_ups: dict[str, JsonBytes]
     has_outcome: bool = False
     result: object = None
     call: ChunkCall | None = None
-    failed_call: FailedCall | None = None
+    failed_call: ChunkCall | None = None
 
     def release(self) -> None:
         """Let the attempt continue with its `failed_call`, or else with its `result`."""
         self.has_outcome = True
         if not self.released.done():
             self.released.set_result(None)
-
-
-@dataclass(frozen=True, slots=True)
-class FailedCall:
-    """The exception of a call for `jobs` jobs. Each of them raises it from the same traceback."""
-
-    error: BaseException
-    traceback: TracebackType | None
-    jobs: int
-
-    def error_for(self, run: HandlerRun) -> BaseException:
-        """An error of a shared call must not end a job, because another job may have caused it."""
-        error, others = self.error.with_traceback(self.traceback), self.jobs - 1
-        if not others or run.stop is StopReason.LEASE_LOST:
-            return error
-        if run.stop is StopReason.CANCELLED:
-            return asyncio.CancelledError()
-        if forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
-            return error
-        text = f"the call with {plural(others, 'other job')} raised {failure_text(error, run.redact).error}"
-        retry = TryAgain(text, delay=run.grant.retry.delay_after(run.grant.charged) / SECOND)
-        retry.__cause__ = error
-        return retry
 
 
 @dataclass(slots=True, eq=False)
@@ -75,6 +54,7 @@ class ChunkCall:
     decode: Callable[[HandlerRun], dict[str, object]]
     task: asyncio.Task[None] | None = None
     error: BaseException | None = None
+    _traceback: TracebackType | None = None
     _results: Sequence[object] = ()
     _stopped: dict[HandlerRun, StopReason | None] = field(default_factory=dict)
 
@@ -94,11 +74,11 @@ class ChunkCall:
         except BaseException as error:  # noqa: BLE001  each job gets it
             self.error = error
 
-    def stop_member(self, run: HandlerRun, stop: Callable[[LeaseKey, StopReason], None]) -> bool:
-        """Cancel the call once no job wants it. A timeout counts for all jobs. False for a repeated stop."""
+    def stop_member(self, run: HandlerRun, stop: Callable[[LeaseKey, StopReason], None]) -> None:
+        """Cancel the call once no job wants it. A timeout counts for all jobs."""
         run.context.cancelled.set()
         if run in self._stopped and self._stopped[run] is run.stop:
-            return False
+            return
         self._stopped[run] = run.stop
         if run.stop is StopReason.TIMED_OUT:
             for other in self.members:
@@ -106,7 +86,6 @@ class ChunkCall:
                     stop(other.run.key, StopReason.TIMED_OUT)
         if self.task is not None and len(self._stopped) == len(self.members):
             self.task.cancel()
-        return True
 
     def settle(self, *, may_repeat: bool) -> None:
         """The call has ended. Release its jobs, except for those that a further call may help."""
@@ -118,30 +97,46 @@ class ChunkCall:
             return
         # Without an error, the task was cancelled before it began.
         error, first = asyncio.CancelledError() if self.error is None else self.error, self.members[0].run
-        failed = FailedCall(error, error.__traceback__, len(self.members))
+        self.error, self._traceback = error, error.__traceback__
         due = verdict_on(error, first.grant, first.context._now(), first.definition.rules).due  # noqa: SLF001
         postpones = wait_in(error) is not None or due not in (None, BY_POLICY)
-        is_final = not may_repeat or (due is None and failed.jobs == 1 and not postpones)
+        is_final = not may_repeat or (due is None and len(self.members) == 1 and not postpones)
         for member in self.members:
             member.call = None
             # A `Snooze` must not undo an earlier failure, or a bad item might never use up its attempts.
             if is_final or member.run.context.cancelled.is_set() or (postpones and not member.failed_call):
-                member.failed_call = failed
+                member.failed_call = self
                 member.release()
             elif not postpones:
-                member.failed_call = failed
+                member.failed_call = self
+
+    def error_for(self, run: HandlerRun) -> BaseException:
+        """An error of a shared call must not end a job, because another job may have caused it."""
+        error = cast("BaseException", self.error).with_traceback(self._traceback)
+        if not (others := len(self.members) - 1) or run.stop is StopReason.LEASE_LOST:
+            return error
+        if run.stop is StopReason.CANCELLED:
+            return asyncio.CancelledError()
+        if forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
+            return error
+        text = f"the call with {plural(others, 'other job')} raised {failure_text(error, run.redact).error}"
+        retry = TryAgain(text, delay=run.grant.retry.delay_after(run.grant.charged) / SECOND)
+        retry.__cause__ = error
+        return retry
 
     def _call_handler(self) -> Any:
         members, first = self.members, self.members[0].run
         definition, name = first.definition, first.definition.signature.parameters[0].name
         first_of_chunk.set(first.context)
         handler_clock.set(first.context._now)  # noqa: SLF001
-        # A failed call may have changed its items.
-        lists = {name: [(self.decode(m.run) if m.failed_call else m.arguments)[name] for m in members]}
+        for member in members:
+            context: Any = member.run.context
+            context._variables = member.variables  # noqa: SLF001
+            if member.failed_call is not None:  # that call may have changed the item, or added follow-ups
+                member.arguments, context._follow_ups = self.decode(member.run), dict(member.follow_ups)  # noqa: SLF001
+        lists = {name: [each.arguments[name] for each in members]}
         if definition.contexts_name is not None:
-            lists[definition.contexts_name] = [
-                cast("ChunkContext", each.run.context).for_call(each.variables) for each in members
-            ]
+            lists[definition.contexts_name] = [each.run.context for each in members]
         return definition.function(**lists)
 
 

@@ -9,21 +9,21 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from tidelog.handler.chunks import ChunkContext, Chunking
+from tidelog.handler.chunks import Chunking
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
 from tidelog.handler.hooks import ThreadHook
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.outcomes import logger
 from tidelog.roles.worker.runner.chunk_call import ChunkCall, Member
-from tidelog.roles.worker.runner.chunk_search import PAUSE, PAUSE_SECONDS, search, waiting
 from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
 from tidelog.util.formatting import escape, plural
 from tidelog.util.threads import CallQueue
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _Kind: TypeAlias = tuple[AnyJobDefinition, int, bool]
 """The handler and the size of a chunk, and whether its jobs are retries."""
+_PAUSE_SECONDS: Final = 1.0
+"""Outlasts a limit on the requests in a second, and paces the calls during an outage."""
 _MAX_TIMED_OUT: Final = 10_000
 """For how many jobs a worker remembers their timeouts. A grant does not say why earlier attempts failed."""
 
@@ -47,6 +49,25 @@ class _Turns:
     pauses: int = 0
     has_warned: bool = False
 
+    def search(self, *parts: list[Member]) -> Iterator[list[Member] | None]:
+        """Yield the jobs of each call, or None for a pause. A job that still waits afterwards has failed.
+
+        An exception may come from the service or from an item, so only a successful call leads to a split.
+        """
+        yield from parts
+        if all(map(_waiting, parts)):  # the service may have refused only for a moment
+            yield from (None, *parts)
+        if all(map(_waiting, parts)) and any(len(part) > 1 for part in parts):
+            # The probe may be the bad item, so each attempt takes another, in any worker.
+            left = sorted(_waiting(chain(*parts)), key=lambda each: each.run.key)
+            probe = left[(1 - min(each.run.grant.charged for each in left)) % len(left)]
+            yield from (None, [probe])
+            if probe.failed_call is not None:
+                return
+        for part in parts:
+            if half := len(left := _waiting(part)) // 2:
+                yield from self.search(left[:half], left[half:])
+
 
 @dataclass(slots=True, eq=False)
 class _Chunk:
@@ -56,7 +77,7 @@ class _Chunk:
     chunking: Chunking
     turns: _Turns
     members: dict[HandlerRun, Member]
-    timer: asyncio.TimerHandle | None = None
+    timer: asyncio.TimerHandle = field(init=False)
     is_ready: bool = False
     lacked_slots: bool = False
     has_refilled: bool = False
@@ -67,17 +88,8 @@ class _Chunk:
 class Chunks:
     """The chunks of one worker. All methods run on `loop`.
 
-    Attributes:
-        loop: the application's event loop.
-        executor: runs each call.
-        to_loop: gets back to the event loop from a thread.
-        hooks: surround a plain handler.
-        slots: how many attempts the worker runs at once.
-        runs: all attempts of the worker. Other threads change it.
-        stop: asks an attempt to stop.
-        set_timeout: starts the timeout of an attempt again, or suspends it (None).
-        decode: returns the arguments of an attempt.
-        metrics: counts the calls.
+    `runs` has all attempts of the worker, and other threads change it. `to_loop` gets back from a thread.
+    `set_timeout` restarts the timeout of an attempt, or suspends it (None). `decode` returns its arguments.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -95,7 +107,7 @@ class Chunks:
         self._filling: dict[_Kind, _Chunk] = {}
         self._turns: dict[AnyJobDefinition, _Turns] = defaultdict(_Turns)
         self._long_jobs: list[LeaseKey] = []
-        self._timeouts: dict[str, int] = {}
+        self._size_after_timeout: dict[str, int] = {}
         self._is_stopping = False
 
     def stop_filling(self) -> None:
@@ -106,7 +118,8 @@ class Chunks:
 
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
         """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
-        member = Member(run, arguments, copy_context(), self.loop.create_future())
+        context: Any = run.context
+        member = Member(run, arguments, copy_context(), self.loop.create_future(), {**context._follow_ups})  # noqa: SLF001
         if chunking.calls:
             self.set_timeout(run, None)
         self.executor.count_chunks(run.grant, 1)
@@ -117,14 +130,16 @@ class Chunks:
             except asyncio.CancelledError as error:
                 if member.call is not None:
                     member.released = self.loop.create_future()
-                    is_new = member.call.stop_member(run, self.stop)
-                    if is_new and chunking.calls and run.stop is StopReason.TIMED_OUT:
-                        self._count_timeout(run.grant.job_id)
+                    member.call.stop_member(run, self.stop)
+                    if chunking.calls and run.stop is StopReason.TIMED_OUT:
+                        self._size_after_timeout[run.grant.job_id] = chunk.kind[1] // 2
+                        if len(self._size_after_timeout) > _MAX_TIMED_OUT:
+                            del self._size_after_timeout[next(iter(self._size_after_timeout))]
                 elif not member.has_outcome:
                     self._leave(chunk, member, error)
         self.executor.count_chunks(run.grant, -1)
-        if run.definition.contexts_name is not None:
-            cast("ChunkContext", run.context).after_calls(member.variables)
+        if context._variables is member.variables:  # noqa: SLF001
+            context._variables = None  # noqa: SLF001  breaks a reference cycle
         if chunking.calls:
             self.set_timeout(run, run.definition.timeout)  # for the rest of the middleware
         if member.failed_call is not None:
@@ -133,18 +148,16 @@ class Chunks:
             raise member.result
         return member.result
 
-    # Filling
-
     def _join(self, member: Member, chunking: Chunking) -> _Chunk:
         run, grant = member.run, member.run.grant
         size, retries = min(chunking.size, self.slots), grant.charged - 1
         may_be_last = grant.deadline or grant.retry.is_exhausted(retries + 1)  # saves reading the clock
         if may_be_last and run.context.is_last_attempt:
             size = 1
-        elif chunking.calls:  # the search cannot find a job that hangs its call, or ends the process
-            size >>= min(retries, self._timeouts.get(grant.job_id, 0)) + (grant.lost_leases or 0)
-        else:  # a job that fails each call soon has no neighbours
+        elif not chunking.calls:  # a job that fails each call soon has no neighbours
             size >>= retries
+        elif retries or grant.lost_leases:  # the search cannot find a job that hangs, or ends the process
+            size = self._size_after_timeout.get(grant.job_id, size) >> (grant.lost_leases or 0)
         kind = run.definition, size, retries > 0
         if (chunk := self._filling.get(kind)) is not None and run in chunk.members:
             self._make_ready(self._filling.pop(kind))  # middleware calls the handler twice at once
@@ -178,17 +191,10 @@ class Chunks:
         ]
         self._make_ready(chunk)
 
-    def _count_timeout(self, job_id: str) -> None:
-        self._timeouts[job_id] = self._timeouts.pop(job_id, 0) + 1
-        if len(self._timeouts) > _MAX_TIMED_OUT:
-            del self._timeouts[next(iter(self._timeouts))]
-
-    # Turns
-
     def _make_ready(self, chunk: _Chunk) -> None:
         if not chunk.is_ready:
             chunk.is_ready = True
-            _cancel_timer(chunk)
+            chunk.timer.cancel()
             chunk.turns.ready.append(chunk)
             self._give_turns(chunk.turns, chunk.chunking.calls)
             self._warn_of_small_chunks(chunk)
@@ -199,19 +205,19 @@ class Chunks:
             chunk = turns.ready.popleft()
             if self._filling.get(chunk.kind) is chunk:
                 del self._filling[chunk.kind]
-            if members := waiting(list(chunk.members.values())):
+            if members := _waiting(chunk.members.values()):
                 turns.running.add(chunk)
-                chunk.plan = search(members) if calls else iter([members])
+                chunk.plan = turns.search(members) if calls else iter([members])
                 self._continue(chunk)
 
     def _continue(self, chunk: _Chunk) -> None:
         for part in chunk.plan:
-            if part is PAUSE:
+            if part is None:
                 delay = next(iter(chunk.members)).grant.retry.delay_after(1) / SECOND
-                self._wait(chunk, min(PAUSE_SECONDS, delay), self._resume)
+                self._wait(chunk, min(_PAUSE_SECONDS, delay), self._resume)
                 chunk.turns.pauses += 1
                 return
-            if members := waiting(part):
+            if members := _waiting(part):
                 self._start_call(chunk, members)
                 return
         self._end_turn(chunk)
@@ -222,8 +228,8 @@ class Chunks:
         self._give_turns(chunk.turns, chunk.chunking.calls)
 
     def _end_turn(self, chunk: _Chunk) -> None:
-        for member in chunk.members.values():
-            if member.failed_call is not None and member.call is None and not member.released.done():
+        for member in _waiting(chunk.members.values()):
+            if member.call is None:
                 member.release()
         chunk.turns.running.remove(chunk)
         if chunk.turns.ready and not self._is_stopping:
@@ -242,16 +248,13 @@ class Chunks:
 
     def _set_timer(self, chunk: _Chunk, seconds: float, then: Callable[[_Chunk], None]) -> None:
         """In a harness, the variables of a job select the virtual clock."""
-        chunk.timer = next(iter(chunk.members.values())).variables.run(
-            self.loop.call_later, seconds, then, chunk
-        )
+        variables = next(iter(chunk.members.values())).variables
+        chunk.timer = variables.run(self.loop.call_later, seconds, then, chunk)
 
     def _warn_of_small_chunks(self, chunk: _Chunk) -> None:
         turns, size = chunk.turns, min(chunk.chunking.size, self.slots)
-        if chunk.chunking.calls or turns.has_warned or len(self.runs) < self.slots:
-            return
-        # So many chunks are on average less than half full.
-        if len(turns.running) * size > 2 * self.slots:
+        are_small = len(turns.running) * size > 2 * self.slots  # on average, less than half full
+        if are_small and len(self.runs) >= self.slots and not (chunk.chunking.calls or turns.has_warned):
             turns.has_warned = True
             logger.warning(
                 "All slots are taken while %d small chunks of %s run at once. Set `calls` in @app.chunk, "
@@ -259,8 +262,6 @@ class Chunks:
                 len(turns.running),
                 chunk.kind[0].wire_name,
             )
-
-    # Calls
 
     def _start_call(self, chunk: _Chunk, members: list[Member]) -> None:
         call, definition, runs = ChunkCall(members, self.decode), chunk.kind[0], [m.run for m in members]
@@ -287,10 +288,10 @@ class Chunks:
             self.loop.call_soon(end)
 
     def _end_call(self, chunk: _Chunk, call: ChunkCall) -> None:
-        _cancel_timer(chunk)
+        chunk.timer.cancel()
         has_turn, is_first = chunk in chunk.turns.running, call.members[0].failed_call is None
         call.settle(may_repeat=has_turn and chunk.chunking.calls is not None)
-        if call.error is not None and (left := waiting(call.members)):
+        if call.error is not None and (left := _waiting(call.members)):
             for member in left:
                 self.set_timeout(member.run, None)
             if is_first:  # if a further call succeeds, nothing else shows the error
@@ -304,6 +305,6 @@ class Chunks:
             self._continue(chunk)
 
 
-def _cancel_timer(chunk: _Chunk) -> None:
-    if chunk.timer is not None:
-        chunk.timer.cancel()
+def _waiting(members: Iterable[Member]) -> list[Member]:
+    """The members that have neither a result nor a request to stop."""
+    return [each for each in members if not each.released.done()]
