@@ -80,6 +80,31 @@ async def test_a_burst_after_random_arrivals_has_full_chunks(seed, limit, calls,
     assert sum(sizes) / len(sizes) >= 0.9 * 16
 
 
+@pytest.mark.parametrize("seed", range(3))
+async def test_chunks_stay_full_while_other_workers_use_up_most_of_the_quota(seed):
+    rng, service = random.Random(seed), Service()  # noqa: S311
+
+    async def ask(numbers: list[int]) -> list[int]:
+        if rng.random() < 0.6:
+            raise ConnectionError
+        return await Service.ask(service, numbers)
+
+    service.ask = ask
+    await run(service, [rng.uniform(0, 40) for _ in range(40)] + [60] * 640, size=16)
+    sizes = [len(numbers) for numbers in service.served if max(numbers) >= 40]
+    assert sum(sizes) / len(sizes) >= 0.9 * 16
+
+
+async def test_a_bad_item_is_found_quickly_again_once_the_service_has_stopped_refusing():
+    await run(service := Service(outage=(0, 1), bad=(30,)), [0] * 32)
+    assert sum(len(numbers) == 8 and 30 in numbers for _, numbers in service.calls) == 2
+
+
+async def test_an_outage_ends_the_search_for_bad_items():
+    await run(service := Service(outage=(5, 60), bad=(3, 30)), [0] * 32, size=32, retry=Retry(9, delays=[60]))
+    assert sum(5 <= at < 60 for at, _ in service.calls) <= 5
+
+
 @pytest.mark.parametrize("seed", range(24))
 async def test_generated_limits_outages_and_bad_items_take_bounded_calls_and_time(seed):
     rng = random.Random(seed)  # noqa: S311

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,6 +36,7 @@ _Kind: TypeAlias = tuple[AnyJobDefinition, int, bool]
 """The handler and the size of a chunk, and whether its jobs are retries."""
 _PAUSE_SECONDS: Final = 1.0
 """Outlasts a limit on the requests in a second, and paces the calls during an outage."""
+_MAX_REPEATS: Final = 15
 _MAX_TIMED_OUT: Final = 10_000
 """For how many jobs a worker remembers their timeouts. A grant does not say why earlier attempts failed."""
 
@@ -47,26 +48,35 @@ class _Turns:
     ready: deque[_Chunk] = field(default_factory=deque)
     running: set[_Chunk] = field(default_factory=set)
     pauses: int = 0
+    repeats: int = 1
+    """How often a failed call is repeated. Workers that share a quota are refused several times in a row."""
     has_warned: bool = False
 
-    def search(self, *parts: list[Member]) -> Iterator[list[Member] | None]:
+    def search(self, *parts: list[Member]) -> Generator[list[Member] | None, None, bool]:
         """Yield the jobs of each call, or None for a pause. A job that still waits afterwards has failed.
 
         An exception may come from the service or from an item, so only a successful call leads to a split.
+        Returns False if the service seems to be down, which ends the whole search.
         """
         yield from parts
-        if all(map(_waiting, parts)):  # the service may have refused only for a moment
+        repeats = 0
+        while all(map(_waiting, parts)) and repeats < self.repeats:
+            repeats += 1
             yield from (None, *parts)
+        if not any(each.failed_call for each in chain(*parts)):  # so each failure was a refusal
+            self.repeats = min(max(1, self.repeats - (not repeats), 3 * repeats), _MAX_REPEATS)
         if all(map(_waiting, parts)) and any(len(part) > 1 for part in parts):
             # The probe may be the bad item, so each attempt takes another, in any worker.
             left = sorted(_waiting(chain(*parts)), key=lambda each: each.run.key)
             probe = left[(1 - min(each.run.grant.charged for each in left)) % len(left)]
             yield from (None, [probe])
             if probe.failed_call is not None:
-                return
+                return False
         for part in parts:
-            if half := len(left := _waiting(part)) // 2:
-                yield from self.search(left[:half], left[half:])
+            half = len(left := _waiting(part)) // 2
+            if half and not (yield from self.search(left[:half], left[half:])):
+                return False
+        return True
 
 
 @dataclass(slots=True, eq=False)
