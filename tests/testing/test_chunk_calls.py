@@ -262,3 +262,17 @@ async def test_two_handlers_have_their_own_turns_and_keep_full_chunks():
 async def test_a_worker_whose_slots_are_full_of_small_chunks_warns_once(calls, gap, warnings, caplog):
     await run(Service(seconds=10), [gap * n for n in range(40)], calls=calls)
     assert caplog.text.count("Set `calls`") == warnings
+
+
+async def test_earlier_outages_do_not_multiply_the_calls_for_a_bad_item():
+    service = Service(bad=(10,))
+
+    async def ask(numbers: list[int]) -> list[int]:
+        if numbers[0] < 3 and refusals[numbers[0]]:
+            refusals[numbers[0]] -= 1
+            raise ConnectionError
+        return await Service.ask(service, numbers)
+
+    refusals, service.ask = [1, 3, 9], ask
+    await run(service, [0, 100, 200] + [3_600] * 8)
+    assert len(service.calls) < 60

@@ -65,6 +65,8 @@ class _Turns:
             yield from (None, *parts)
         if not any(each.failed_call for each in chain(*parts)):  # so each failure was a refusal
             self.repeats = min(max(1, self.repeats - (not repeats), 3 * repeats), _MAX_REPEATS)
+        elif all(map(_waiting, parts)):
+            self.repeats = max(1, self.repeats // 2)
         if all(map(_waiting, parts)) and any(len(part) > 1 for part in parts):
             # The probe may be the bad item, so each attempt takes another, in any worker.
             left = sorted(_waiting(chain(*parts)), key=lambda each: each.run.key)
