@@ -294,3 +294,9 @@ async def test_a_sweep_waits_for_an_observer_whose_coordinator_loads(
             refuser.refuse(Api.OFFSET_FETCH, Code.COORDINATOR_LOAD_IN_PROGRESS, times=3)
             async with site.held_up("the observer 'watch' is behind"):
                 assert refuser.times == 0
+
+
+async def test_a_sweep_takes_a_second_address_of_the_log_for_no_outbox(site):
+    await site.sql("UPDATE tidelog_log.topics SET retention_ms = 86400000")  # as a log has it
+    await site.make_overdue()
+    assert not await site.sweep()

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -20,7 +21,7 @@ from tidelog.admin.doctor.findings import CheckContext
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.mismatches import is_of_another_log
 from tidelog.log.port import Isolation, Log, TopicPartition
-from tidelog.log.postgres.outbox import Outbox
+from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog.log.tail import newest_records
 from tidelog.observer.dead_letters import MAX_LETTERS, open_letters
 from tidelog.topics.groups import SINK, SOURCE, followed_topics
@@ -110,8 +111,9 @@ class Sweeper:
         """Wait until the tables show the effects of all that is in the outboxes and the log now."""
         topics = self._topics
         for address in self._settings.outboxes:
-            async with await Outbox.open(address, topics.commands) as outbox:
-                await self._wait(partial(_outbox_behind, outbox, await outbox.newest_id()))
+            with suppress(HoldsLog):  # the log itself, behind a pooler
+                async with await Outbox.open(address, topics.commands) as outbox:
+                    await self._wait(partial(_outbox_behind, outbox, await outbox.newest_id()))
         for topic in (topics.commands, *[topics.links] * _LINK_HOPS):
             await self._wait(partial(self._engine_behind, await self._ends(topic)))
         await self._wait(partial(self._projector_behind, await self._ends(topics.transitions)))
