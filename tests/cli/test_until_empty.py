@@ -125,3 +125,11 @@ async def test_up_waits_for_the_jobs_in_an_outbox(installation, postgres_server)
             up.signal(signal.SIGCONT)
         assert (up.end(), len(up.output().split())) == (0, 1)
     await drop_database(postgres_server, other)
+
+
+@pytest.mark.long
+def test_up_ends_although_an_outbox_stays_away(installation, free_port):
+    away = installation.having(outbox=f"postgresql://127.0.0.1:{free_port}/shop")
+    with away.start("up", "nightly:app", "--until-empty", "--no-monitor") as up:
+        up.expect("are left for the next run", 40)
+        assert up.end() == 0

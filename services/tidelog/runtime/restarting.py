@@ -6,12 +6,12 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.roles import OpenRole
-from tidelog.util.clock import Backoff, gather, pause
+from tidelog.util.clock import Backoff, gather, pause, unless_stopped
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 
@@ -38,7 +38,12 @@ async def kept_running(
         while not stop.is_set():
             began = time.monotonic()
             try:
-                async with roles[name]() as role:
+                async with AsyncExitStack() as stack:
+                    opening = stack.enter_async_context(roles[name]())
+                    # A restart may hang on the service that has made the role fail.
+                    role = await (unless_stopped(stop, opening) if name in watch.failures else opening)
+                    if role is None:
+                        return
                     watch.failures.pop(name, None)
                     unopened.discard(name)
                     if not unopened:

@@ -16,6 +16,7 @@ from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog.util.clock import Backoff
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import partition_of
+from tidelog_projections.postgres.address import shown
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 _logger: Final = logging.getLogger("tidelog.projector.relay")
 
 _APPEND_SECONDS: Final = 10.0
+_MAX_TRIES: Final = 15
 _WAIT_SECONDS: Final = 0.25
 """How long a stop may take."""
 
@@ -87,7 +89,7 @@ class Relay:
 
 async def until_forwarded(address: str, topics: Topics) -> None:
     """Wait until a relay has forwarded the jobs that an outbox has now. The relay logs the errors."""
-    while True:
+    for _ in range(_MAX_TRIES):
         try:
             async with await Outbox.open(address, topics.commands, create=False) as outbox:
                 newest = await outbox.newest_id()
@@ -98,3 +100,4 @@ async def until_forwarded(address: str, topics: Topics) -> None:
             return
         except TidelogError:
             await asyncio.sleep(1)
+    _logger.warning("The jobs in the outbox at %s are left for the next run.", shown(address))

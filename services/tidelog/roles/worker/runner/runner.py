@@ -405,6 +405,8 @@ class Runner:
         try:
             if await self.engines.offers(STRICT_STEPS, grant):
                 return None
+        except ClientClosed:  # the worker has stopped
+            return outcomes.returned(grant)
         except (LogUnavailable, ReplyTimeout):
             return self._endings.postponed(grant, "its engine does not reply", "See `tidelog doctor`.")
         return self._endings.postponed(grant, STRICT_STEPS.lack, UPGRADE_ENGINES)
