@@ -21,7 +21,7 @@ from tidelog_projections.postgres.jit import PooledConnection
 from tidelog_projections.postgres.sparing import (
     SPARING_CONNECTIONS,
     SPARING_IDLE_SECONDS,
-    Turns,
+    StatementTurns,
     turns_if_sparing,
 )
 
@@ -53,7 +53,7 @@ class Postgres:
     """
 
     def __init__(
-        self, pool: Pool, connector: Connector, *, retry_seconds: float, turns: Turns | None = None
+        self, pool: Pool, connector: Connector, *, retry_seconds: float, turns: StatementTurns | None = None
     ) -> None:
         self._turn = nullcontext if turns is None else turns.take
         self._pool = pool

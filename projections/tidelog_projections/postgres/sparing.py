@@ -30,12 +30,12 @@ def sparing_connections() -> Iterator[None]:
         _blocks.pop()
 
 
-def turns_if_sparing(at_once: int) -> Turns | None:
+def turns_if_sparing(at_once: int) -> StatementTurns | None:
     """The turns for a new pool. None if its statements may all run at once."""
-    return Turns(at_once) if _blocks else None
+    return StatementTurns(at_once) if _blocks else None
 
 
-class Turns:
+class StatementTurns:
     """Lets few statements of a pool run at once. Use it on one event loop."""
 
     def __init__(self, at_once: int) -> None:

@@ -26,7 +26,7 @@ from tidelog_events.jsontext import JsonBytes
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class ChunkMember:
     """An attempt in a chunk. It has joined with `variables` and `follow_ups`. `call` runs for it now."""
 
     run: HandlerRun
@@ -50,7 +50,7 @@ class Member:
 class ChunkCall:
     """A call for these members. `decode` returns the arguments of an attempt."""
 
-    members: list[Member]
+    members: list[ChunkMember]
     decode: Callable[[HandlerRun], dict[str, object]]
     task: asyncio.Task[None] | None = None
     error: BaseException | None = None

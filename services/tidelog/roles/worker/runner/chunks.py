@@ -23,7 +23,7 @@ from tidelog.handler.failure import failure_text
 from tidelog.handler.hooks import ThreadHook
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.outcomes import logger
-from tidelog.roles.worker.runner.chunk_call import ChunkCall, Member
+from tidelog.roles.worker.runner.chunk_call import ChunkCall, ChunkMember
 from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
 from tidelog.util.formatting import escape, plural
 from tidelog.util.threads import CallQueue
@@ -52,7 +52,7 @@ class _Turns:
     """How often a failed call is repeated. Workers that share a quota are refused several times in a row."""
     has_warned: bool = False
 
-    def search(self, *parts: list[Member]) -> Generator[list[Member] | None, None, bool]:
+    def search(self, *parts: list[ChunkMember]) -> Generator[list[ChunkMember] | None, None, bool]:
         """Yield the jobs of each call, or None for a pause. A job that still waits afterwards has failed.
 
         An exception may come from the service or from an item, so only a successful call leads to a split.
@@ -88,12 +88,12 @@ class _Chunk:
     kind: _Kind
     chunking: Chunking
     turns: _Turns
-    members: dict[HandlerRun, Member]
+    members: dict[HandlerRun, ChunkMember]
     timer: asyncio.TimerHandle = field(init=False)
     is_ready: bool = False
     lacked_slots: bool = False
     has_refilled: bool = False
-    plan: Iterator[list[Member] | None] = field(init=False)
+    plan: Iterator[list[ChunkMember] | None] = field(init=False)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -131,7 +131,8 @@ class Chunks:
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
         """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
         context: Any = run.context
-        member = Member(run, arguments, copy_context(), self.loop.create_future(), {**context._follow_ups})  # noqa: SLF001
+        follow_ups = {**context._follow_ups}  # noqa: SLF001
+        member = ChunkMember(run, arguments, copy_context(), self.loop.create_future(), follow_ups)
         if chunking.calls:
             self.set_timeout(run, None)
         self.executor.count_chunks(run.grant, 1)
@@ -160,7 +161,7 @@ class Chunks:
             raise member.result
         return member.result
 
-    def _join(self, member: Member, chunking: Chunking) -> _Chunk:
+    def _join(self, member: ChunkMember, chunking: Chunking) -> _Chunk:
         run, grant = member.run, member.run.grant
         size, retries = min(chunking.size, self.slots), grant.charged - 1
         may_be_last = grant.deadline or grant.retry.is_exhausted(retries + 1)  # saves reading the clock
@@ -188,7 +189,7 @@ class Chunks:
                 self._make_ready(max(self._filling.values(), key=lambda each: len(each.members)))
         return chunk
 
-    def _leave(self, chunk: _Chunk, member: Member, error: asyncio.CancelledError) -> None:
+    def _leave(self, chunk: _Chunk, member: ChunkMember, error: asyncio.CancelledError) -> None:
         member.result, member.failed_call, member.has_outcome = error, None, True
         del chunk.members[member.run]
         if not chunk.members and self._filling.get(chunk.kind) is chunk:
@@ -275,7 +276,7 @@ class Chunks:
                 chunk.kind[0].wire_name,
             )
 
-    def _start_call(self, chunk: _Chunk, members: list[Member]) -> None:
+    def _start_call(self, chunk: _Chunk, members: list[ChunkMember]) -> None:
         call, definition, runs = ChunkCall(members, self.decode), chunk.kind[0], [m.run for m in members]
         for member in members:
             member.call = call
@@ -317,6 +318,6 @@ class Chunks:
             self._continue(chunk)
 
 
-def _waiting(members: Iterable[Member]) -> list[Member]:
+def _waiting(members: Iterable[ChunkMember]) -> list[ChunkMember]:
     """The members that have neither a result nor a request to stop."""
     return [each for each in members if not each.released.done()]
