@@ -14,7 +14,7 @@ from mkdocs.config import load_config
 from ruamel.yaml import YAML
 from tests.docs.blocks import ROOT
 
-from tidelog.admin.doctor.examine import NAMES, ON_REQUEST, RUNBOOKS
+from tidelog.admin.doctor.checks import CHECKS
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/*.md")])
 CODE = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)
@@ -80,10 +80,12 @@ def test_the_code_points_only_to_pages_and_headings_that_exist() -> None:
 def test_every_alert_and_every_check_of_the_doctor_has_a_runbook() -> None:
     [group] = YAML(typ="safe").load(ROOT / "deploy/alerts.yml")["groups"]
     runbooks = {rule["alert"]: rule["annotations"].get("runbook", "") for rule in group["rules"]}
-    runbooks |= {check: RUNBOOKS.get(check, "") for check in (*NAMES, *ON_REQUEST)}
+    runbooks |= {name: f"docs/runbooks/{check.runbook}" for name, check in CHECKS.items()}
     for name, runbook in runbooks.items():
         assert runbook.startswith("docs/runbooks/"), name
         assert POINTER.fullmatch(runbook), name
+        path, _, anchor = runbook.partition("#")
+        assert anchor in {"", *anchors(ROOT / path)}, name
 
 
 def test_menu_has_at_most_eight_groups() -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.admin.doctor.checks import CHECKS
 from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_json, print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
@@ -31,16 +32,14 @@ initialise = partial(initialising.initialise, reporter=TERMINAL)
 
 # --- doctor
 
+_CHOICES = ", ".join(
+    f"or {name} for {one.on_request}" if one.on_request else name for name, one in CHECKS.items()
+)
+
 
 async def doctor(
     only: Annotated[
-        str | None,
-        typer.Option(
-            metavar="A,B",
-            help="Run only these checks: log, postgres, topics, growth, owners, lag, projection, queues, "
-            "failures, schedules, observers, outbox, values, clock, rejects, or worker for the workers of "
-            "this host.",
-        ),
+        str | None, typer.Option(metavar="A,B", help=f"Run only these checks: {_CHOICES}.")
     ] = None,
     require_observers: Annotated[
         bool,
@@ -54,7 +53,7 @@ async def doctor(
 
     Exit codes: 0 no errors, 1 errors, 3 the log or Postgres does not answer.
     """
-    from tidelog.admin.doctor.examine import RUNBOOKS, Target, examine
+    from tidelog.admin.doctor.examine import Target, examine
     from tidelog.admin.doctor.findings import Health
     from tidelog.admin.views import DoctorView
 
@@ -69,10 +68,8 @@ async def doctor(
         print_json(report)
     else:
         for finding in report.findings:
-            runbook = (
-                "" if finding.health is Health.OK else f" ({finding.runbook or RUNBOOKS[finding.check]})"
-            )
-            print_line(_line(finding) + runbook)
+            runbook = finding.runbook or f"docs/runbooks/{CHECKS[finding.check].runbook}"
+            print_line(_line(finding) + ("" if finding.health is Health.OK else f" ({runbook})"))
     if any(finding.unreachable for finding in report.findings):
         raise typer.Exit(ExitCode.UNREACHABLE)
     if report.health is Health.ERROR:
@@ -85,15 +82,14 @@ def _line(finding: Finding) -> str:
 
 
 def _parse_checks(only: str | None) -> Sequence[str]:
-    from tidelog.admin.doctor.examine import NAMES, ON_REQUEST
+    from tidelog.admin.doctor.examine import NAMES
 
     if only is None:
         return NAMES
     checks = [name.strip() for name in only.split(",")]
-    known = (*NAMES, *ON_REQUEST)
     for name in checks:
-        if name not in known:
-            raise UsageError(f"There is no check {name!r}. --only accepts: {', '.join(known)}.")
+        if name not in CHECKS:
+            raise UsageError(f"There is no check {name!r}. --only accepts: {', '.join(CHECKS)}.")
     return checks
 
 

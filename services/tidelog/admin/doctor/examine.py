@@ -7,9 +7,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from itertools import chain
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final, Self
 
-from tidelog.admin.doctor import engines, large_values, outbox, queues, readers, sessions, topics
+from tidelog.admin.doctor import outbox, sessions
+from tidelog.admin.doctor.checks import CHECKS
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health, no_outboxes
 from tidelog.log.address import open_log
 from tidelog.log.kafka.options import KafkaReplication
@@ -55,49 +57,11 @@ async def check_workers(_: CheckContext) -> list[Finding]:
     ]
 
 
-_CHECKS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
-    topics.TOPICS: topics.check_topics,
-    topics.GROWTH: topics.check_growth,
-    engines.OWNERS: engines.check_owners,
-    readers.LAG: readers.check_lag,
-    readers.PROJECTION: readers.check_projection,
-    queues.QUEUES: queues.check_queues,
-    queues.FAILURES: queues.check_failures,
-    queues.SCHEDULES: queues.check_schedules,
-    readers.OBSERVERS: readers.check_observers,
-    outbox.OUTBOX: outbox.check_outboxes,
-    large_values.LARGE_VALUES: large_values.check_large_values,
-    engines.CLOCK: engines.check_clocks,
-    topics.REJECTS: topics.check_rejects,
-    _WORKER: check_workers,
+NAMES: Final = tuple(name for name, check in CHECKS.items() if not check.on_request)
+"""The checks that run by default."""
+_FUNCTIONS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
+    name: resolve_name(f"{__package__}.{check.function}") for name, check in CHECKS.items() if check.function
 }
-ON_REQUEST: Final = (_WORKER,)
-"""Checks of this host, not of the installation: they run only when named."""
-NAMES: Final = (_LOG, _POSTGRES, *(name for name in _CHECKS if name not in ON_REQUEST))
-"""All other checks, in the order of the report."""
-RUNBOOKS: Final[Mapping[str, str]] = {
-    _LOG: "docs/runbooks/engine-is-down.md",
-    _POSTGRES: "docs/runbooks/postgres-is-behind.md",
-    topics.TOPICS: "docs/runbooks/engine-is-down.md#the-topics-are-wrong",
-    topics.GROWTH: "docs/runbooks/engine-is-down.md",
-    engines.OWNERS: "docs/runbooks/engine-is-down.md",
-    readers.LAG: "docs/runbooks/engine-is-down.md",
-    readers.PROJECTION: "docs/runbooks/postgres-is-behind.md",
-    queues.QUEUES: "docs/runbooks/jobs-do-not-run.md",
-    queues.FAILURES: "docs/runbooks/dead-letters.md",
-    queues.SCHEDULES: "docs/runbooks/jobs-do-not-run.md#a-schedule-creates-no-jobs",
-    readers.OBSERVERS: "docs/runbooks/observer-is-stuck.md",
-    outbox.OUTBOX: "docs/runbooks/jobs-do-not-run.md#a-job-never-appears",
-    large_values.LARGE_VALUES: "docs/runbooks/jobs-do-not-run.md#the-store-of-large-values-fails",
-    engines.CLOCK: "docs/runbooks/engine-is-down.md#the-clocks-differ",
-    topics.REJECTS: "docs/runbooks/jobs-do-not-run.md#a-job-never-appears",
-    _WORKER: "docs/runbooks/jobs-do-not-run.md",
-}
-"""The runbook for the warnings and errors of each check."""
-_NEED_POSTGRES: Final = frozenset(
-    {_POSTGRES, readers.PROJECTION, engines.CLOCK, topics.REJECTS}
-    | {queues.QUEUES, queues.FAILURES, queues.SCHEDULES}
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +127,7 @@ async def examine(target: Target, only: Collection[str]) -> list[Finding]:
 
 
 async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
-    needs_postgres = not _NEED_POSTGRES.isdisjoint(only)
+    needs_postgres = any(CHECKS[name].needs_postgres for name in only)
     async with (
         AsyncExitStack() as stack,
         meanwhile(_inspect_postgres(target) if needs_postgres else _skip()) as inspecting,
@@ -178,7 +142,7 @@ async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
                 topics=target.topics,
                 partitions=target.partitions,
                 replication=target.replication,
-                postgres=(await inspecting)[0] if name in _NEED_POSTGRES else None,
+                postgres=(await inspecting)[0] if CHECKS[name].needs_postgres else None,
                 outboxes=target.outboxes,
                 clock=target.clock,
                 requires_observers=target.requires_observers,
@@ -186,7 +150,7 @@ async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
             )
             return await _check(name, context, target.check_seconds)
 
-        checked = [] if log is None else await gather(check(log, name) for name in _CHECKS if name in only)
+        checked = [] if log is None else await gather(check(log, name) for name in _FUNCTIONS if name in only)
         _, postgres_finding = await inspecting
         findings = [log_finding] if _LOG in only or log_finding.unreachable else []
         if postgres_finding is not None and (_POSTGRES in only or postgres_finding.health is not Health.OK):
@@ -200,7 +164,7 @@ async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
 async def _check(name: str, context: CheckContext, seconds: float) -> list[Finding]:
     try:
         async with asyncio.timeout(seconds):
-            return await _CHECKS[name](context)
+            return await _FUNCTIONS[name](context)
     except LogOutdated as error:
         return [Finding(_LOG, Health.ERROR, str(error))]
     except (TidelogError, TimeoutError) as error:
