@@ -78,7 +78,8 @@ async def doctor(
 
 def _line(finding: Finding) -> str:
     advice = "" if finding.advice is None else f" -> {finding.advice}"
-    return f"{finding.health.value:<8} {finding.check:<11} {finding.message}{advice}"
+    name = "" if finding.name is None else f"{finding.name}: "
+    return f"{finding.health.value:<8} {finding.check:<11} {name}{finding.message}{advice}"
 
 
 def _parse_checks(only: str | None) -> Sequence[str]:

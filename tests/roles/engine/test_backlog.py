@@ -175,6 +175,7 @@ async def test_a_backlog_that_fills_the_memory_is_named_until_it_is_cancelled(ho
         [finding] = await warnings_of_doctor(house, 1)
         assert "of memory, with about 61 unfinished jobs, 60 of them in the queue q" in finding.message
         assert finding.runbook.endswith("#an-engine-is-short-of-memory")
+        assert (finding.check, finding.name) == ("owners", "memory")
         await house.send(*map(cancel, IDS))
         await warnings_of_doctor(house, 0)
     assert logging.WARNING in [each.levelno for each in caplog.records if "unfinished jobs" in each.message]
@@ -202,6 +203,7 @@ async def test_a_full_disk_is_named_with_its_cause(house, monkeypatch, tmp_path,
         monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100_000, 10**9))
         [finding] = await warnings_of_doctor(house, 1)
     assert cause in finding.message
+    assert (finding.check, finding.name) == ("owners", "disk")
 
 
 @pytest.mark.parametrize(

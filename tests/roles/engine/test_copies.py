@@ -363,6 +363,7 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
             while True:
                 (group,) = await house.log.groups(house.topics.engine_group)
                 found = [finding.message.partition(",")[0] for finding in judge_standbys(group)]
+                assert {(each.check, each.name) for each in judge_standbys(group)} <= {("owners", "standbys")}
                 metric = [value for name, _, value in EngineMetrics(owner).read() if name is WITHOUT_STANDBY]
                 if group.is_stable and (found, metric) == (list(messages), [len(messages)]):
                     return

@@ -13,6 +13,8 @@ from tidelog.log.tail import newest_records
 from tidelog.util.formatting import listed
 
 _TITLE: Final = "An engine is short of memory or disk space"
+_NAMES: Final = {"an-engine-is-short-of-memory": "memory", "an-engine-is-short-of-disk-space": "disk"}
+"""By the anchor of the runbook, which is all that identifies the resource in an engine's note."""
 
 
 async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
@@ -30,5 +32,8 @@ async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
     for runbook, found in partitions.items():
         partition, newest = next(reversed(found.items()))
         message = f"the {newest.what} (reported by {listed([partition])})"
-        findings.append(Finding(check, Health.WARNING, message, newest.advice, title=_TITLE, runbook=runbook))
+        name = _NAMES.get(runbook.partition("#")[2])
+        findings.append(
+            Finding(check, Health.WARNING, message, newest.advice, title=_TITLE, runbook=runbook, name=name)
+        )
     return findings

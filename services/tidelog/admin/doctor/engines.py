@@ -94,6 +94,7 @@ def judge_standbys(group: GroupDescription | None) -> list[Finding]:
             "If an engine has just started, let it finish copying before you stop another. Otherwise read the"
             " logs of the engines: one may be short of disk space or CPU time.",
             title=f"{plural(len(exposed), 'large partition')} without standby",
+            name="standbys",
         )
     ]
 
