@@ -135,6 +135,7 @@ nav:
       - reference/commands.md
       - reference/answers.md
       - reference/settings.md
+      - reference/http.md
       - reference/messages.md
       - reference/tables.md
       - reference/metrics.md

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from tidelog.roles.engine.commit_batch import _REFUSED
+
 Schema: TypeAlias = Mapping[str, "SchemaValue"]
 SchemaValue: TypeAlias = "str | int | float | bool | list[SchemaValue] | dict[str, SchemaValue] | None"
 
@@ -30,7 +32,13 @@ _INTRODUCTION: Final = """\
 # Messages
 
 The fields of all messages on the public topics. [The contract](../contract.md) says what they mean. Fields
-without a dot may be absent. This page is generated from the JSON Schemas.
+without a dot may be absent. This page is generated from the JSON Schemas and the code.
+"""
+_REFUSALS: Final = """\
+## Refusals
+
+A command without `reply_to` [goes to `rejects`](../contract/log.md#which-commands-go-to-rejects) with these
+results, unless it cancels a job that is already cancelled:
 """
 
 
@@ -41,6 +49,7 @@ def messages_page() -> str:
         schema = json.loads((_SCHEMAS / f"{name}.json").read_text(encoding="utf-8"))
         parts.append(f"## {title}\n\nJSON Schema: [{name}.json](../schemas/{name}.json).\n")
         parts.extend(_shape(shape, definition) for shape, definition in schema["$defs"].items())
+    parts += [_REFUSALS, *sorted(f"- `{result.value}`" for result in _REFUSED)]
     return "\n".join(parts)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from scripts.docs_site.api import api_page
 from scripts.docs_site.commands import commands_page
+from scripts.docs_site.http_api import http_page
 from scripts.docs_site.messages import messages_page
 from scripts.docs_site.metrics import metrics_page
 from scripts.docs_site.settings import settings_page
@@ -21,6 +22,7 @@ PAGES: Final[Mapping[str, Callable[[], str]]] = {
     "errors.md": partial(api_page, "errors.md"),
     "testing.md": partial(api_page, "testing.md"),
     "commands.md": commands_page,
+    "http.md": http_page,
     "messages.md": messages_page,
     "metrics.md": metrics_page,
     "settings.md": settings_page,
