@@ -59,6 +59,10 @@ class CheckedClock:
     """The host's clock, or the server's if they disagree and the server's is closer to the time so far.
 
     After a jump of the host's clock, it stands still until the next `check`.
+
+    A takeover has to estimate the time so far. If the clocks are within `_MAX_TAKEOVER_ERROR`, it takes the
+    time that the last owner would have, if that owner disagreed with the server too. Otherwise it takes the
+    server's if only that continues the newest decision of any partition, and the host's if not.
     """
 
     def __init__(self, host: Clock, log: Log, state: TopicPartition, last_decision: Instant) -> None:
