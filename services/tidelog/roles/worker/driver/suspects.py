@@ -30,6 +30,7 @@ from tidelog_events.replies import Grant
 _QUIET_SECONDS: Final = 5.0
 """Most crashes come soon. A longer pause of the claims would let one long job block its process."""
 _PROBATION_SECONDS: Final = 600.0
+"""A suspect that has run for this long no longer keeps the others out."""
 _SPARE_SECONDS: Final = 30.0
 """A job is returned only if it then has this long to get a slot before its deadline."""
 _MAX_RELEASES: Final = 16
