@@ -56,6 +56,8 @@ class _Turns:
         """Yield the jobs of each call, or None for a pause. A job that still waits afterwards has failed.
 
         An exception may come from the service or from an item, so only a successful call leads to a split.
+        If all parts fail, they are repeated, and then one job probes the service. Each halving takes about
+        two calls. `repeats` grows after repeats that succeed, and shrinks if they are needless or all fail.
         Returns False if the service seems to be down, which ends the whole search.
         """
         yield from parts
