@@ -15,6 +15,7 @@ from tests.cli.running import Installation, wait_until
 from typer.testing import CliRunner
 
 from tidelog.admin.doctor.examine import NAMES
+from tidelog.admin.doctor.findings import Finding, Health
 from tidelog.cli.commands import app
 
 
@@ -57,6 +58,23 @@ def test_errors_have_an_exit_code_and_advice(installation: Installation) -> None
     assert result.exit_code == 1
     assert "no engine runs, so jobs cannot start or end -> Start one: `tidelog engine`." in result.stdout
     assert result.stdout.splitlines()[0].endswith(" (docs/runbooks/engine-is-down.md)")
+
+
+def test_the_name_of_a_finding_precedes_its_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def examine(*_: object) -> list[Finding]:
+        return [
+            Finding("owners", Health.OK, "an engine runs"),
+            Finding("owners", Health.WARNING, "little is left", "Add some.", name="memory"),
+        ]
+
+    monkeypatch.setattr("tidelog.admin.doctor.examine.examine", examine)
+    site = Installation.at(tmp_path)
+    assert site.run("doctor").stdout.splitlines() == [
+        "ok       owners      an engine runs",
+        "warning  owners      memory: little is left -> Add some. (docs/runbooks/engine-is-down.md)",
+    ]
+    found = [(each["name"], each["message"]) for each in site.json("doctor")["findings"]]
+    assert found == [(None, "an engine runs"), ("memory", "little is left")]
 
 
 @pytest.mark.long
