@@ -204,6 +204,20 @@ async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, b
     assert {event["type"] for event in await house.transitions()} == {"enqueued"}
 
 
+async def test_a_last_owner_that_was_slightly_ahead_does_not_vouch_for_a_fast_server(
+    house, host, server, caplog
+):
+    """A host that is 62 s behind reads the same two times, 58 s after the last decision."""
+    host.advance(4)
+    async with house.running(house.log):
+        await hours_ahead(house, "a")
+    host.advance(-4)
+    server.advance(62)
+    async with house.running(house.log):
+        await hours_ahead(house, "b")
+    assert "goes by the host's clock" in caplog.text
+
+
 async def test_an_idle_engine_with_a_wrong_clock_leaves_no_time_behind(house, host, server):
     async with house.running(house.log):
         await hours_ahead(house, "a")
