@@ -151,6 +151,7 @@ nav:
           - contract/client.md
           - contract/handlers.md
           - contract/chunks.md
+          - contract/following.md
           - contract/in-process.md
           - contract/strict.md
           - contract/undo.md

@@ -20,6 +20,7 @@ from tidelog_projections.postgres.lookups import SETTINGS, joined
 from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
+from tidelog_projections.tables import job_values
 from tidelog_projections.tables.failures import PUT_FAILURES
 from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS, History
@@ -179,6 +180,8 @@ async def apply(
                     changes.add(event)
                 if archive:
                     await execute_rows(connection, ARCHIVE, changes.deletions)
+                if schema == SCHEMA:
+                    await job_values.purge(connection, changes.deletions)
                 if not await write_changes(connection, changes) and live is not None:
                     raise _RowChanged
                 if live is not None and known is not None:

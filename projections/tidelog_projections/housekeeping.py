@@ -11,7 +11,7 @@ from tidelog_projections.errors import ProjectionRefused, QueryTimeout
 from tidelog_projections.postgres.connection import SCHEMA
 from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.statements import row_count
-from tidelog_projections.tables import statistics
+from tidelog_projections.tables import job_values, statistics
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection, Postgres
@@ -60,13 +60,24 @@ async def delete_old(postgres: Postgres, now: Instant) -> None:
                 pass
         except (ProjectionRefused, QueryTimeout) as error:
             errors.append(error)
+    after: str | None = "" if await postgres.run(job_values.is_used) else None
+    while after is not None:
+        after = await postgres.run(partial(_sweep_values, after))
     if errors:
         raise errors[0]
+
+
+async def _sweep_values(after: str, connection: Connection) -> str | None:
+    async with connection.transaction():
+        return await job_values.sweep(connection, after) if await _take_turn(connection) else None
+
+
+async def _take_turn(connection: Connection) -> bool:
+    await begin(connection, SCHEMA)
+    return bool(await connection.fetchval(_TAKE_TURN, _HOUSEKEEPING_LOCK))
 
 
 async def _run_slice(statement: str, limit: Instant, connection: Connection) -> bool:
     """Returns whether there may be more."""
     async with connection.transaction():
-        await begin(connection, SCHEMA)
-        has_turn = await connection.fetchval(_TAKE_TURN, _HOUSEKEEPING_LOCK)
-        return bool(has_turn and row_count(await connection.execute(statement, limit)))
+        return bool(await _take_turn(connection) and row_count(await connection.execute(statement, limit)))

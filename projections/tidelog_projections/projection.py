@@ -25,16 +25,18 @@ from tidelog_projections.postgres.migration import SCHEMA_VERSION, SWAP_LOCK, up
 from tidelog_projections.postgres.polling import SharedPoll
 from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.wakeups import Waker
-from tidelog_projections.read import cancels, payloads, queries, queues
+from tidelog_projections.read import cancels, following, payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
+from tidelog_projections.read.following import FollowerPlace, JobNews
 from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
-from tidelog_projections.tables import schedules, workers, workflows
+from tidelog_projections.tables import job_values, schedules, workers, workflows
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.job_rows import LiveJobs
 from tidelog_projections.tables.job_steps import job_steps
+from tidelog_projections.tables.job_values import ValuePart, ValuesTail
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 from tidelog_projections.tables.workers import WorkerRow
@@ -80,6 +82,7 @@ class Projection:
         self._waker = Waker(postgres)
         self._reached = SharedPoll(self._find_reached, self.wake)
         self._ended = SharedPoll(self._find_ended, self.wake)
+        self._news = SharedPoll(self._find_news)
 
     @classmethod
     async def connect(
@@ -158,7 +161,7 @@ class Projection:
         async with AsyncExitStack() as stack:
             if self._server is not None:
                 stack.push_async_callback(self._server.stop)
-            for part in (self._postgres, self._ended, self._reached):
+            for part in (self._postgres, self._ended, self._reached, self._news):
                 stack.push_async_callback(part.close)
 
     async def __aenter__(self) -> Self:
@@ -322,6 +325,25 @@ class Projection:
         The job need not exist yet.
         """
         return await self._ended.wait(job_id, timeout=timeout)
+
+    async def values_tails(self, job_ids: Collection[JobId]) -> dict[JobId, ValuesTail]:
+        """The last row in `job_values` of each job that has any."""
+        return await self.read(job_values.tails, job_ids)
+
+    async def put_values(self, parts: list[ValuePart]) -> None:
+        """Store what handlers have emitted."""
+        await self.read(job_values.put, parts)
+
+    async def news(self, place: FollowerPlace, *, timeout: float) -> JobNews | None:
+        """Wait until a job has appeared, changed or emitted values. None after `timeout` seconds."""
+        return await self._news.wait(place, timeout=timeout)
+
+    async def _find_news(self, places: Collection[FollowerPlace]) -> dict[FollowerPlace, JobNews]:
+        """Values pass through no projector, so only a follower whose job has no row yet wakes one."""
+        found = await self.read(following.news, places)
+        if any(place.sequence is None and place not in found for place in places):
+            await self.wake()
+        return found
 
     async def _find_reached(
         self, wanted: Collection[tuple[Partition, Sequence]]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import asyncpg
 
+from tidelog_events.identity import Partition, Sequence
 from tidelog_events.transitions import JobTransition
 from tidelog_projections.apply import apply, begin, end_batches, put_position, write_changes
 from tidelog_projections.errors import LockLost, ProjectionRefused, RebuildRunning
@@ -25,6 +26,7 @@ from tidelog_projections.postgres.silence import SILENCE_SECONDS
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.read.lost_changes import Forks
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
+from tidelog_projections.tables import job_values
 from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.position import LoggedEvent
@@ -45,6 +47,7 @@ _logger: Final = logging.getLogger(__name__)
 
 REBUILD_LOCK: Final = 0x71DE_0003
 """Advisory lock: held during a rebuild, so that there is only one."""
+_VALUES_STAY: Final = "followers still see the values of the lost attempts"
 _ROWS_AT_ONCE: Final = 1_000
 _LOCK_SECONDS: Final = 30
 _DROP_SECONDS: Final = 5
@@ -92,6 +95,7 @@ class Rebuild:
         self._due_or_leased_at: dict[JobId, Instant] = {}
         self._names = NameLimit()
         self._lacks_events: dict[int, bool] = {}
+        self._leases: list[tuple[Partition, Sequence]] = []
         self.forks = Forks()
         self.lost_changes: dict[str, int] = {}
         """After `finish`, how many rows the table of that name has for each action."""
@@ -132,6 +136,8 @@ class Rebuild:
                 rebuild = cls(connection, lock, postgres.address, history, now, archive=archive)
                 async with _unless_damaged(connection):
                     await rebuild.forks.read_ends(connection, TABLE_SECONDS)
+                async with _unless_damaged(connection, _VALUES_STAY):
+                    rebuild._leases = await job_values.newest_leases(connection, TABLE_SECONDS)
                 yield rebuild
             finally:
                 await _drop_schema(connection, lock)
@@ -222,6 +228,8 @@ class Rebuild:
                 saved = await self._save_dropped(is_lost or {})
                 async with _unless_damaged(connection):
                     self.lost_changes = await self.forks.save(connection, TABLE_SECONDS)
+                async with _unless_damaged(connection, _VALUES_STAY):
+                    await job_values.delete_lost(connection, NEW_SCHEMA, self._leases, TABLE_SECONDS)
                 await swap(connection, self._address)
         except asyncpg.LockNotAvailableError as error:
             raise ProjectionRefused(
@@ -272,13 +280,15 @@ async def _fenced(connection: Connection, lock: ExclusiveLock) -> AsyncIterator[
 
 
 @asynccontextmanager
-async def _unless_damaged(connection: Connection) -> AsyncIterator[None]:
+async def _unless_damaged(
+    connection: Connection, effect: str = "they are not saved in tidelog.lost_changes"
+) -> AsyncIterator[None]:
     """Go on if a table, a column or a grant is missing, because only a rebuild repairs the schema."""
     try:
         async with long_transaction(connection):
             yield
     except asyncpg.SyntaxOrAccessError as error:
-        _logger.warning("If the log lacks changes, they are not saved in tidelog.lost_changes: %s", error)
+        _logger.warning("If the log lacks changes, %s: %s", effect, error)
 
 
 async def _drop_schema(connection: Connection, lock: ExclusiveLock) -> None:

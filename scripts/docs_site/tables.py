@@ -10,7 +10,7 @@ from typing import Final
 
 _SCHEMA: Final = Path(__file__).parents[2] / "projections" / "tidelog_projections" / "schema"
 _LOG_FUNCTIONS: Final = Path(__file__).parents[2] / "services/tidelog/log/postgres/schema/functions.sql"
-_INTERNAL: Final = {"worker_shares", "step_notes", "earlier_queue_stats"}
+_INTERNAL: Final = {"worker_shares", "step_notes", "job_values", "earlier_queue_stats"}
 """Tables that are read through a view."""
 
 _RELATION: Final = re.compile(

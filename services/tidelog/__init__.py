@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         Conflict,
         Duplicate,
         InvalidCommand,
+        InvalidCursor,
         JobChanged,
         JobFailed,
         JobPurged,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
         WaitTimeout,
         WireNameTooLong,
     )
+    from tidelog.client.following import Emitted, JobStatus, Withdrawn
     from tidelog.client.lists.bulk_actions import BulkResult
     from tidelog.client.lists.job_query import JobList
     from tidelog.client.sync import SyncClient
@@ -109,10 +111,12 @@ __all__ = [
     "DefinitionError",
     "DependencyMode",
     "Duplicate",
+    "Emitted",
     "GiveUp",
     "Instant",
     "InvalidArguments",
     "InvalidCommand",
+    "InvalidCursor",
     "InvalidStep",
     "JobChanged",
     "JobContext",
@@ -123,6 +127,7 @@ __all__ = [
     "JobRecord",
     "JobRequest",
     "JobState",
+    "JobStatus",
     "JobStep",
     "JobSummary",
     "JobTransition",
@@ -181,6 +186,7 @@ __all__ = [
     "WaitTimeout",
     "Why",
     "WireNameTooLong",
+    "Withdrawn",
     "Workflow",
     "WorkflowJob",
     "WorkflowRecord",
@@ -199,6 +205,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.client",
     "tidelog.client.errors",
     "tidelog.client.batch",
+    "tidelog.client.following",
     "tidelog.client.lists.bulk_actions",
     "tidelog.client.lists.job_query",
     "tidelog.client.building.newjob",

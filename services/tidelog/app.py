@@ -173,6 +173,7 @@ class App:
         record_failures: bool = True,
         version: int | None = None,
         removed_steps: Iterable[str] = (),
+        emits: object = None,
     ) -> JobDecorator:
         """Declare a function as the handler of a job type.
 
@@ -203,6 +204,7 @@ class App:
                 reorder steps. What earlier versions have recorded is then matched by name alone.
             removed_steps: the names of steps, calls and races that waiting jobs may have recorded, but that
                 a strict handler need not reach any more. A `*` in a name stands for any text.
+            emits: the type of the values that the handler shows to followers with `ctx.emit`, such as `str`.
 
         Raises:
             DefinitionError: an argument is wrong, the wire name is taken, or the type hints of the function
@@ -221,6 +223,7 @@ class App:
             record_failures=record_failures,
             version=version,
             removed_steps=removed_steps,
+            emits=emits,
             enqueue_hooks=self.registry.enqueue_hooks,
             register=self.registry.add,
         )

@@ -94,7 +94,7 @@ def test_the_agent_survives_a_crash_and_answers_in_a_browser(
             running.run(replace(approval, source=approval.source.replace("$ ", "$ python -m ")))
             expect(tab.locator("#answer")).to_have_text("Your money is on its way.", timeout=100_000)
 
-    words = {"8000": str(free_port)} | own_database(postgres_dsn)
+    words = {"8000": str(free_port)}
     words["    return await validate_call"] = (
         "    open('calls', 'a').write(tool + ' ')\n    return await validate_call"
     )

@@ -303,9 +303,9 @@ async def _is_current(connection: Connection, schema: Schema) -> bool:
         if schema.name == SCHEMA:  # the log cannot be rebuilt
             message += (
                 ". To stay on this release, first save what the log does not have: tables of yours,"
-                " jobs_archive, lost_jobs, lost_changes, large_values, erasures, and data_keys, without which"
-                " jobs that are encrypted with data keys cannot be read. Then drop the schema, run"
-                " `tidelog init` and `tidelog rebuild`, and restore those rows"
+                " jobs_archive, lost_jobs, lost_changes, large_values, job_values, erasures, and data_keys,"
+                " without which jobs that are encrypted with data keys cannot be read. Then drop the schema,"
+                " run `tidelog init` and `tidelog rebuild`, and restore those rows"
             )
         raise SchemaTooNew(message)
     if version < schema.version:

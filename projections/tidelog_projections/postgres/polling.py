@@ -45,10 +45,13 @@ class SharedPoll(Generic[K, V]):
     Args:
         read: returns the existing values of up to 1,000 keys.
         wake: called after each poll that leaves callers waiting. Its time does not lengthen the pause.
+            Without it, the poll keeps a steady pace, which suits callers that come back after each value.
     """
 
     def __init__(
-        self, read: Callable[[Collection[K]], Awaitable[Mapping[K, V]]], wake: Callable[[], Awaitable[None]]
+        self,
+        read: Callable[[Collection[K]], Awaitable[Mapping[K, V]]],
+        wake: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._read = read
         self._wake = wake
@@ -87,7 +90,7 @@ class SharedPoll(Generic[K, V]):
             self._fail_all(error)
 
     async def _poll(self) -> None:
-        delay = ExponentialDelay(_FIRST_DELAY, _LAST_DELAY, _GROWTH)
+        delay = ExponentialDelay(_FIRST_DELAY if self._wake else _LAST_DELAY, _LAST_DELAY, _GROWTH)
         next_poll, pause_ends = 0.0, 0.0
         while self._new or self._waiters:
             new, self._new = self._new, []
@@ -100,6 +103,8 @@ class SharedPoll(Generic[K, V]):
                 ended = time.monotonic()
                 pause_ends = ended + _PAUSE_FACTOR * took
                 next_poll = max(pause_ends, ended + delay.take())
+            elif self._wake is None:
+                await asyncio.sleep(next_poll - now)
             elif new:
                 # Poll for new callers at once: their row may exist already.
                 await self._poll_for(new)
@@ -110,7 +115,7 @@ class SharedPoll(Generic[K, V]):
                     async with asyncio.timeout(next_poll - now):
                         await self._has_new.wait()
                 continue
-            if any(not waiter.value.done() for waiter in new or self._waiters):
+            if self._wake and any(not waiter.value.done() for waiter in new or self._waiters):
                 with suppress(ProjectionUnavailable):  # the next poll fails too
                     await self._wake()
 

@@ -22,6 +22,7 @@ from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
 from tidelog_projections.read.failing_steps import StepFailureGroup, step_groups
+from tidelog_projections.read.following import hides_values, unwritten
 from tidelog_projections.read.jobs import MAX_COUNTED
 from tidelog_projections.read.order import StoppedKey, stopped_keys
 from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of
@@ -104,6 +105,7 @@ class Inspection:
         failed_records: the dead-lettered and quarantined jobs of sources that stop no key: their type, queue,
             state and number.
         ignoring_keys: the queues whose jobs have concurrency keys to no effect.
+        unwritten, hides_values: see the functions of these names.
     """
 
     address: str
@@ -128,6 +130,8 @@ class Inspection:
     returned: tuple[ReturnedJobs, ...] = ()
     failed_records: tuple[tuple[str, QueueName, str, int], ...] = ()
     ignoring_keys: tuple[QueueName, ...] = ()
+    unwritten: tuple[tuple[str, int, str], ...] = ()
+    hides_values: bool = False
 
 
 def count_failures(activities: Iterable[Activity]) -> Counter[str | None]:
@@ -242,7 +246,12 @@ async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
 
 async def _read_jobs(connection: Connection, server_time: Instant) -> dict[str, Any]:
     hour = await activity(connection, since=Instant(server_time - _HOUR), until=server_time, by=["queue"])
+    lacking: tuple[object, ...] = ()
+    with suppress(InsufficientPrivilegeError):
+        lacking = tuple(await unwritten(connection))
     return {
+        "unwritten": lacking,
+        "hides_values": await hides_values(connection),
         "hanging": await hanging_handlers(connection, server_time),
         "idle_batches": await idle_batches(connection, server_time),
         "stopped_keys": await stopped_keys(connection),

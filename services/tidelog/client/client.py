@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tidelog.client.methods.following import FollowMethods
 from tidelog.client.methods.job_control import JobMethods
 from tidelog.client.methods.queue_control import QueueMethods
 from tidelog.client.methods.reading import ReadMethods
@@ -35,7 +36,14 @@ if TYPE_CHECKING:
 
 
 class Client(
-    ResultMethods, JobMethods, SignalMethods, QueueMethods, ScheduleMethods, ReadMethods, WorkflowMethods
+    ResultMethods,
+    JobMethods,
+    SignalMethods,
+    QueueMethods,
+    ScheduleMethods,
+    ReadMethods,
+    WorkflowMethods,
+    FollowMethods,
 ):
     """Enqueues and controls jobs, and reads them back. `App.client()` opens one.
 

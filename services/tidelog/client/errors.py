@@ -435,7 +435,7 @@ class JobFailed(TidelogError):
 
 
 class JobPurged(TidelogError):
-    """The job of `Client.call` or `Client.result` was purged, so it is unknown whether it succeeded."""
+    """The job of `Client.call`, `result` or `follow` was purged, so it is unknown whether it succeeded."""
 
     def __init__(self, job_id: str) -> None:
         super().__init__(job_id)
@@ -443,6 +443,10 @@ class JobPurged(TidelogError):
 
     def __str__(self) -> str:
         return f"{self.job_id} has ended, and was purged with its result. Ask earlier, or keep jobs longer."
+
+
+class InvalidCursor(TidelogError, ValueError):
+    """The `after` of `Client.follow` is not the cursor of an update of that job."""
 
 
 class ProjectionBehind(TidelogError):

@@ -23,7 +23,9 @@ from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
+    from tidelog_projections.read.following import FollowerPlace, JobNews
     from tidelog_projections.read.queries import TransitionRow
+    from tidelog_projections.tables.job_values import ValuePart, ValuesTail
     from tidelog_projections.tables.position import ProjectionPosition
 
 ProjectionOpener: TypeAlias = Callable[[], Awaitable["Projection"]]
@@ -46,6 +48,18 @@ class ReadModel(Protocol):
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         """Wait until a job has ended. None after the timeout."""
+        ...
+
+    async def news(self, place: FollowerPlace, *, timeout: float) -> JobNews | None:
+        """Wait until a job has appeared, changed or emitted values. None after the timeout."""
+        ...
+
+    async def values_tails(self, job_ids: Collection[JobId]) -> Mapping[JobId, ValuesTail]:
+        """The last row of emitted values of each job that has any."""
+        ...
+
+    async def put_values(self, parts: list[ValuePart]) -> None:
+        """Store emitted values, which do not pass through the log."""
         ...
 
     async def page(
@@ -159,11 +173,14 @@ async def lazy_projection(postgres: str) -> AsyncIterator[LazyProjection]:
 class Reads:
     """Hands out the read model once it shows the effects of the client's own commands.
 
-    Only Postgres lags behind the engines. Any other model is always current.
+    Only Postgres lags behind the engines. Any other model is always current. `seconds` is the clock of the
+    model's timeouts.
     """
 
-    def __init__(self, source: LazyProjection | ReadModel) -> None:
-        self._source = source
+    def __init__(
+        self, source: LazyProjection | ReadModel, seconds: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._source, self.seconds = source, seconds
         self._written = source.written if isinstance(source, LazyProjection) else {}
         self.lags = isinstance(source, LazyProjection)
 

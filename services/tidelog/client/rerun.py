@@ -30,6 +30,7 @@ from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
 from tidelog_events.wire import Tags
 from tidelog_projections.errors import ProjectionRefused
+from tidelog_projections.tables.job_values import UNWRITTEN_TAG
 
 MAX_GENERATION: Final = 999_999
 _COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
@@ -58,12 +59,13 @@ async def checked_copy(
 def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: str = "") -> Enqueue:
     key = job.job_id.partition("/")[2]
     options = {name: getattr(job, name) for name in JobSpec.__struct_fields__}
+    tags = tuple(tag for tag in job.tags if tag[0] != UNWRITTEN_TAG)
     if earlier := _COPY.fullmatch(key):
-        origin, tags = earlier[1], tuple(job.tags)
+        origin = earlier[1]
     else:
         # An id is free again after a purge.
         origin = blake2b(f"{job.job_id} {job.enqueued_at}".encode(), digest_size=16).hexdigest()
-        tags = (*job.tags, (_TAG, key[:MAX_TAG_CHARS]))
+        tags = (*tags, (_TAG, key[:MAX_TAG_CHARS]))
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
     options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}

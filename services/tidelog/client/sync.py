@@ -31,6 +31,7 @@ _SYNC_RESULTS: Final = {
     "Batch": "SyncBatch",
     "JobList": "SyncJobList",
     "AsyncIterator[JobRecord]": "Iterator[JobRecord]",
+    "AsyncIterator[Emitted | Withdrawn | JobStatus]": "Iterator[Emitted | Withdrawn | JobStatus]",
 }
 """The return annotations that differ in `help()`."""
 
@@ -176,6 +177,7 @@ class SyncClient:
     call = cast("_SyncCall", without_await(Client.call))
     result = cast("_SyncResult", without_await(Client.result))
     wait = without_await(Client.wait)
+    follow = without_await(Client.follow)
     why = without_await(Client.why)
     timeline = without_await(Client.timeline)
     jobs = without_await(Client.jobs)

@@ -18,6 +18,7 @@ from tidelog.client.methods.base import enqueueing_within
 from tidelog.handler.context import JobContext
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.signature import DefinitionError, check_handler, read_hints
+from tidelog.handler.stepless_context import SteplessContext
 from tidelog.retry import Retry
 from tidelog.util.annotations import class_of, signature_of, without_alias
 
@@ -50,9 +51,13 @@ class Chunking:
             )
 
 
-class ChunkContext(JobContext[Any]):
+class ChunkContext(SteplessContext):
     """The context of one job of a chunk. A step or a wait of one job would suspend or replay all of them."""
 
+    _refusal = (
+        "The handler of a chunk cannot use steps, waits or calls. Use ctx.follow_up to start a job that "
+        "has them."
+    )
     _variables: Context | None = None
     """The job's context variables, while a call runs for the job."""
 
@@ -75,14 +80,8 @@ class ChunkContext(JobContext[Any]):
             for token in tokens:
                 token.var.reset(token)
 
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise InvalidStep(
-            "The handler of a chunk cannot use steps, waits or calls. Use ctx.follow_up to start a job that "
-            "has them."
-        )
-
-    step = step_blocking = sleep = sleep_blocking = _refuse
-    wait_for = wait_for_blocking = call = call_blocking = _refuse
+    def emit(self, value: object) -> NoReturn:  # noqa: ARG002
+        raise InvalidStep("The handler of a chunk cannot emit values. Declare the job with @app.job instead.")
 
 
 def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..., object], str | None]:

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from tidelog.client.client import Client
     from tidelog.client.sync import SyncClient
     from tidelog.handler.durable.step_port import StepModel
+    from tidelog.handler.emitting import Emitter
     from tidelog_events.record import JobRecord
 else:  # with this function, type checkers would accept any name
     __getattr__ = context_attribute
@@ -163,6 +164,8 @@ class JobContext(Generic[StateT_co]):
         cancelled: set when the handler should stop: the job was cancelled, the attempt timed out, the lease
             was lost, or the worker shuts down. Async handlers are also cancelled by `asyncio.CancelledError`.
     """
+
+    _emitter: Emitter | None = None
 
     def __init__(
         self,
@@ -408,6 +411,29 @@ class JobContext(Generic[StateT_co]):
         if added := tags_from(self._enqueue_hooks):
             options["tags"] = merged_tags(check_tags(encoded_tags(options.get("tags") or ())), added)
         return options
+
+    def emit(self, value: object) -> None:
+        """Show a value to the readers of `client.follow`. It never waits, and any thread may call it.
+
+        If the try fails, its values are withdrawn. A strict handler may emit only within a step.
+
+        Example:
+            ```python
+            @app.job("greet", emits=str)
+            async def greet(ctx: JobContext) -> None:
+                ctx.emit("Hello")
+
+            with SyncHarness(app) as h:
+                updates = h.follow(h.enqueue(greet.job()))
+                assert [each.values for each in updates if isinstance(each, Emitted)] == [["Hello"]]
+            ```
+
+        Raises:
+            TypeError: the job declares no `emits`, or the value does not have that type.
+        """
+        if self._emitter is None:
+            raise TypeError(f"To emit values, declare their type: @app.job({self.wire_name!r}, emits=str)")
+        self._emitter.emit(value)
 
     def progress(self, done: int, total: int | None = None, message: str | None = None) -> None:
         """Report the job's progress. `client.get` and `tidelog job` show it until the attempt ends.

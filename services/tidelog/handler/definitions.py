@@ -20,9 +20,11 @@ from tidelog.handler.chunks import ChunkContext, Chunking, for_one_job
 from tidelog.handler.context import JobContext
 from tidelog.handler.secrets import WithSecrets
 from tidelog.handler.signature import DefinitionError, HandlerSignature
+from tidelog.handler.stepless_context import SteplessContext
 from tidelog.handler.strict_context import StrictContext
 from tidelog.handler.topics import Sink, Source, check_topics
 from tidelog.retry import Retry, check_retry
+from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog_events.bounds import MAX_HANDLER_VERSION, MAX_WIRE_NAME_CHARS
 from tidelog_events.identity import DEFAULT_QUEUE, InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS
@@ -52,6 +54,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         signature: converts arguments and result to JSON.
         chunking: set if one call of the handler serves many jobs. `signature` is then that of one job.
         contexts_name: the parameter of such a handler that gets the contexts, if it has one.
+        emits: converts the values of `ctx.emit`. None if the job declares none.
         context_class: the class of each attempt's context.
         task_signature: for a task of Django, the parameters that get the `args` and `kwargs` of the payload.
     """
@@ -73,6 +76,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         removed_steps: Iterable[str] = (),
         enqueue_hooks: Sequence[EnqueueHook] = (),
         chunking: Chunking | None = None,
+        emits: object = None,
     ) -> None:
         self.wire_name = wire_name
         self.queue = queue
@@ -86,8 +90,13 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.contexts_name: str | None
         for_one, self.contexts_name = (function, None) if chunking is None else for_one_job(function, what)
         self.signature = HandlerSignature(for_one, what, is_encrypted=is_encrypted, by_alias=sink is not None)
+        try:
+            self.emits = None if emits is None else value_type(emits)
+        except UnfitValue as error:
+            raise DefinitionError(f"Each value that {what} emits {error}.") from None
+        plain = JobContext if emits is None else SteplessContext
         self.context_class: type[JobContext[Any]] = (
-            ChunkContext if chunking else StrictContext if self.signature.is_strict else JobContext
+            ChunkContext if chunking else StrictContext if self.signature.is_strict else plain
         )
         self.version = _version(what, version, is_strict=self.signature.is_strict)
         if self.version is not None and not record_failures:
@@ -202,6 +211,7 @@ def declare(
     removed_steps: Iterable[str] = (),
     enqueue_hooks: Sequence[EnqueueHook] = (),
     chunking: Chunking | None = None,
+    emits: object = None,
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
     """The decorator of `App.job`, which documents the arguments.
@@ -248,6 +258,7 @@ def declare(
             removed_steps=removed_steps,
             enqueue_hooks=enqueue_hooks,
             chunking=chunking,
+            emits=emits,
         )
         register(definition)
         return definition

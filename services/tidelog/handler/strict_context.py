@@ -8,7 +8,7 @@ from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 
-from tidelog.handler.context import JobContext, StateT_co, bound_call
+from tidelog.handler.context import JobContext, StateT_co, bound_call, running_job
 
 if TYPE_CHECKING:
     from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
@@ -86,6 +86,12 @@ class StrictContext(JobContext[StateT_co]):
         if (step := self._strict.running_step) is None:
             return super().is_last_attempt
         return step.is_last_try or (self.counted_attempt > 1 and super().is_last_attempt)
+
+    def emit(self, value: object) -> None:
+        """As `JobContext.emit`, but only within a step, so that a replay repeats nothing."""
+        if running_job.get() is self and self._strict.running_step is None:
+            self._strict.refuse("ctx.emit must be called within a step, since each replay would repeat it.")
+        super().emit(value)
 
     @overload
     async def step(

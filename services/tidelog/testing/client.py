@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right, insort
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import fields, replace
 from hashlib import blake2b
+from math import inf
 from operator import gt, lt
 from typing import Any
 
@@ -35,13 +38,17 @@ from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
+from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import TransitionRow
 from tidelog_projections.tables.failures import STEP_GROUP, FailureChanges
 from tidelog_projections.tables.fold import fails_with_new_tag, is_audited
+from tidelog_projections.tables.job_values import ValuePart, ValuesTail
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
+
+_MAX_IDLE_POLLS = 1_000
 
 PassTime = Callable[[Callable[[], bool], float], Awaitable[None]]
 """Lets virtual time pass until a condition holds, for at most a number of seconds."""
@@ -107,6 +114,8 @@ class VirtualReadModel:
     def __init__(self, engine: VirtualEngine, pass_time: PassTime) -> None:
         self._engine = engine
         self._pass_time = pass_time
+        self._values: dict[JobId, list[ValuePart]] = {}
+        self._followed: Counter[FollowerPlace] = Counter()
 
     async def job(self, job_id: JobId) -> JobRecord | None:
         return self._engine.current_ledger().job(job_id)
@@ -133,6 +142,39 @@ class VirtualReadModel:
             else:
                 await self._wait_in_handler(attempt, job_id, timeout)
         return self._engine.ledger.job(job_id) if self._has_ended(job_id) else None
+
+    async def values_tails(self, job_ids: Collection[JobId]) -> dict[JobId, ValuesTail]:
+        last = (parts[-1] for job_id in job_ids if (parts := self._parts_after(FollowerPlace(job_id))))
+        return {part.job_id: ValuesTail(part.total, part.kind) for part in last}
+
+    async def put_values(self, parts: list[ValuePart]) -> None:
+        for part in parts:
+            if (job := self._engine.ledger.job(part.job_id)) is not None and job.state is JobState.LEASED:
+                insort(self._values.setdefault(part.job_id, []), part)
+
+    async def news(self, place: FollowerPlace, *, timeout: float) -> JobNews | None:
+        """Let virtual time pass until there is news. In a handler, wait until the test lets time pass."""
+        if self._news(place) is None and current_attempt.get() is not None:
+            await asyncio.sleep(timeout)
+        elif self._news(place) is None:
+            # A follower never gives up, so after a while, wait as for a job without a timeout.
+            self._followed[place] += 1
+            seconds = timeout if self._followed[place] < _MAX_IDLE_POLLS else inf
+            await self._pass_time(lambda: self._news(place) is not None, seconds)
+        return self._news(place)
+
+    def _news(self, place: FollowerPlace) -> JobNews | None:
+        if (job := self._engine.current_ledger().job(place.job_id)) is None:
+            return None if place.sequence is None else JobNews(None, [])
+        if not (parts := self._parts_after(place)) and job.sequence == place.sequence:
+            return None
+        row = {name: getattr(job, name) for name in FollowedJob._fields if name != "has_unwritten"}
+        return JobNews(FollowedJob(**row, has_unwritten=False), parts)
+
+    def _parts_after(self, place: FollowerPlace) -> list[ValuePart]:
+        job, parts = self._engine.ledger.job(place.job_id), self._values.get(place.job_id, [])
+        last = max(place.lease, inf if job is None else job.enqueue_sequence), place.part
+        return parts[bisect_right(parts, last, key=lambda part: (part.lease, part.part)) :]
 
     async def members(self, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:
         members = (job for job in self._engine.ledger.jobs() if job.member_of == batch.job_id)

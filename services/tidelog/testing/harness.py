@@ -347,6 +347,7 @@ class Harness(Assertions):
     get = _of_client(Client.get)
     steps = _of_client(Client.steps)
     wait = _of_client(Client.wait)
+    follow = _of_client(Client.follow)
     timeline = _of_client(Client.timeline)
     schedule = _of_client(Client.schedule)
     start_workflow = _of_client(Client.start_workflow)

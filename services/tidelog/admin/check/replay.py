@@ -23,7 +23,9 @@ from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
+from tidelog.roles.worker.runner.execution import HandlerRun
 from tidelog.roles.worker.runner.runner import Runner
+from tidelog.values.typed.hints import ValueType
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import LAST_INSTANT
@@ -90,6 +92,10 @@ class ReplayRunner(Runner):
         if attempt is None:
             return Misfit("their handler does not start", is_certain=False)
         return _problem(attempt, outcome, job, waits)
+
+    async def _emitting_outcome(self, run: HandlerRun, _: ValueType) -> Outcome | None:
+        """A replay is no attempt, so it must not withdraw the job's values."""
+        return await self._async_outcome(run)
 
     def _new_steps(self, grant: Grant, codec: AttemptCodec | None = None) -> StrictSteps:
         steps = cast("StrictSteps", super()._new_steps(grant, codec))

@@ -61,7 +61,7 @@ class Finding:
         title: the message in a few words, if it is long. It never quotes an error.
         remedy: what the advice recommends for the queue, the job `job_id` or the `observer`.
         runbook: the page of the manual that helps, if it is not that of the check.
-        name: tells the warnings of `owners` apart: `memory`, `disk` or `standbys`. Otherwise None.
+        name: tells warnings of one check apart: `memory`, `disk`, `standbys` or `emits`. Otherwise None.
     """
 
     check: str

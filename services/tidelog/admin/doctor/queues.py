@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from tidelog.admin.doctor.emitted import judge_emitted
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy, worst
 from tidelog.admin.doctor.transactions import with_open
 from tidelog.inspection import transactions
@@ -229,7 +230,7 @@ def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> l
 
 
 async def check_failures(context: CheckContext) -> list[Finding]:
-    """Look for dead-lettered and quarantined jobs. Returns nothing without Postgres.
+    """Look for dead-lettered and quarantined jobs, and for missing values. Returns nothing without Postgres.
 
     The jobs of a source with a dead-letter topic wait for nobody, unless they stop their key.
     """
@@ -245,7 +246,8 @@ async def check_failures(context: CheckContext) -> list[Finding]:
         aside[queue, state] += count if topics.observer_group(dead_letters_id(wire_name)) in groups else 0
     found = judge_failures([_without(load, aside) for load in context.postgres.queues])
     others = f", apart from {plural(aside.total(), 'job')} of sources with a dead-letter topic"
-    return [replace(found, message=found.message + others) if aside.total() else found]
+    found = replace(found, message=found.message + others) if aside.total() else found
+    return [found, *judge_emitted(found.check, context.postgres)]
 
 
 def _without(load: QueueLoad, jobs: Counter[tuple[QueueName, str]]) -> QueueLoad:

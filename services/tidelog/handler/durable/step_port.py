@@ -11,6 +11,7 @@ from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import CallOptions, NewJob
 from tidelog.editions import Edition
 from tidelog.handler.durable.cursor import Cursor
+from tidelog.handler.emitting import Emitter
 from tidelog.handler.readers import ReadCursor, ReadNotes
 from tidelog.retry import Retry
 from tidelog.util.redaction import Redact
@@ -54,6 +55,7 @@ class StepHost(Protocol):
         may_linger: whether a wide strict job may keep its slot while it waits for children, and a record may
             wait for others. Neither may in a test harness, where a job has to make all possible progress
             without time passing, and its branches advance in lockstep.
+        emitter: set if the job type declares `emits`.
     """
 
     task: asyncio.Task[Any] | None
@@ -65,6 +67,7 @@ class StepHost(Protocol):
     edition: Edition
     on_path: OnPath | None
     may_linger: bool
+    emitter: Emitter | None
 
     @property
     def codec(self) -> StepCodec:

@@ -185,6 +185,8 @@ class StrictAttempt:
 
         `step` names the step whose value or failure this is.
         """
+        if self.host.emitter is not None:
+            await self.host.emitter.flush()
         await self.waves.record(
             lambda: self.records.prepare(name, text, kind, cancels=cancels, marks=marks), step
         )

@@ -187,6 +187,8 @@ class BranchScheduler:
             operation.abandon()
             if race.position is None:
                 operation.note(is_lost=True, error="")
+                if (emitter := self._attempt.host.emitter) and isinstance(operation, StepOperation):
+                    emitter.withdraw(operation.name, even_finished=True)
         race.stopping = [self._working[each] for each in lost if each in self._working]
         race.cancelled = [each.name for each in lost]
         self._open[race.name] = race, race.fork.owner

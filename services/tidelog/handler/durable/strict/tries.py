@@ -180,6 +180,8 @@ class StepOperation(StrictOperation):
 
     def _begin(self) -> None:
         running_step.set(self)
+        if (emitter := self.attempt.host.emitter) is not None:
+            emitter.begin(self.name)
         self._began = self.attempt.host.now()
         self.note(self._began)
 
@@ -214,6 +216,8 @@ class StepOperation(StrictOperation):
             running_step.set(None)  # this runs in `self.context`, which would otherwise form a cycle with it
 
     async def _record(self, name: str, text: JsonBytes, error: str = "") -> None:
+        if (emitter := self.attempt.host.emitter) is not None:
+            (emitter.finish if name == self.name else emitter.withdraw)(self.name)
         failures = self._failures if self._tries else 0
         number = failures + 1 if failures else None
         self.note(ran=self._ran, number=number, error=error[:MAX_NOTE_CHARS] if error or failures else None)

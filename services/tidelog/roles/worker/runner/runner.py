@@ -68,6 +68,7 @@ from tidelog.roles.worker.runner.group_stop import wait_for_group_stop
 from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.runner.step_host import WorkerStepHost
 from tidelog.roles.worker.runner.tracing import tracing_middleware
+from tidelog.roles.worker.runner.value_writer import ValueWriter
 from tidelog.topics.source_record import StoredRecord
 from tidelog.util.redaction import WithoutMessages
 from tidelog.util.threads import CallQueue
@@ -85,6 +86,7 @@ from tidelog_events.undos import Undos
 
 if TYPE_CHECKING:
     from tidelog.roles.worker.metrics import WorkerMetrics
+    from tidelog.values.typed.hints import ValueType
 
 
 async def _undo(ctx: StrictContext) -> None:
@@ -159,6 +161,7 @@ class Runner:
         self._may_linger = may_linger
         self._warned: dict[Hashable, None] = {}
         self._runs: dict[LeaseKey, HandlerRun] = {}
+        self._values = ValueWriter(client, self._calls.call_soon, may_pause=may_linger)
         self._chunks = Chunks(
             loop=loop,
             executor=self._executor,
@@ -206,7 +209,8 @@ class Runner:
             return
         cancelled, is_encrypted = self._executor.cancel_signal(grant), self._is_encrypted
         must_ask = definition.version and self.engines and not self.engines.has_offered(STRICT_STEPS, grant)
-        codec = self._new_codec(grant, cancelled.is_set) if is_large or is_encrypted or must_ask else None
+        has_codec = is_large or is_encrypted or must_ask or definition.emits
+        codec = self._new_codec(grant, cancelled.is_set) if has_codec else None
         context = definition.context_class(
             grant,
             client=self._client,
@@ -262,6 +266,7 @@ class Runner:
         """Cancel async handlers that still run, and end idle threads. Does not wait."""
         for key in list(self._runs):
             self.stop(key, StopReason.LEASE_LOST)
+        self._values.close()
         self._executor.close()
 
     def _codec_of(self, run: HandlerRun | None, grant: Grant) -> AttemptCodec:
@@ -319,6 +324,7 @@ class Runner:
             on_path=None if version is None or definition is _UNDO else self._executor.on_path(grant),
             may_linger=self._may_linger,
             takes_sets=self._registry.takes_sets,
+            emitter=None if run is None else run.context._emitter,  # noqa: SLF001
         )
         if run is not None:
             run.on_stop = host.limit_waits
@@ -414,12 +420,24 @@ class Runner:
     async def _run_as_task(self, run: HandlerRun) -> None:
         run.task = asyncio.current_task()  # an eager task runs before `create_task` returns
         _enter(run)
+        emits = run.definition.emits
+        work = self._async_outcome(run) if emits is None else self._emitting_outcome(run, emits)
         if uses_django():
             with around_async_handler:
-                outcome = await self._async_outcome(run)
+                outcome = await work
         else:
-            outcome = await self._async_outcome(run)
+            outcome = await work
         self._end(run, outcome)
+
+    async def _emitting_outcome(self, run: HandlerRun, emits: ValueType) -> Outcome | None:
+        values = self._values.open(run, self._codec_of(run, run.grant), emits)
+        run.context._emitter, outcome = values.emitter, None  # noqa: SLF001
+        try:
+            outcome = await self._async_outcome(run)
+        finally:
+            self._set_timeout(run, None)
+            await values.close(outcome)
+        return outcome
 
     def _task_done(self, run: HandlerRun, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # it was cancelled before it entered its coroutine
@@ -481,6 +499,8 @@ class Runner:
         async def call_handler() -> object:
             nonlocal result
             result = None
+            if (emitter := run.context._emitter) and run.definition.version is None:  # noqa: SLF001
+                emitter.begin(None)  # middleware may call the handler again
             if run.definition.chunking is not None:
                 result = await self._chunks.call(run, run.definition.chunking, arguments)
             elif run.definition.signature.is_async:

@@ -17,6 +17,7 @@ from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
 from tidelog.editions import Edition
 from tidelog.handler.durable.step_port import OnPath, UnsentStep
+from tidelog.handler.emitting import Emitter
 from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.readers import ReadCursor, ReadNotes
@@ -92,6 +93,7 @@ class WorkerStepHost:
     on_path: OnPath | None
     may_linger: bool
     takes_sets: Callable[[str], bool]
+    emitter: Emitter | None = None
     _waits: set[asyncio.Timeout] = field(default_factory=set)
 
     def warn_once(self, key: Hashable, message: str) -> None:

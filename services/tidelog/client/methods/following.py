@@ -1,0 +1,175 @@
+"""`Client.follow`: the status and the values of a job while it runs (docs/contract/following.md).
+
+A follower with a cursor also reads from the first row, because earlier rows decide what a later one
+withdraws. It reads a page only when its caller asks for more, so nothing piles up for a slow reader.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from datetime import timedelta
+from math import inf
+from types import GenericAlias
+from typing import Any, Final
+
+from tidelog.client.building.checking import check_job_id, deadline_after
+from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCursor, JobPurged, WaitTimeout
+from tidelog.client.following import Emitted, FollowCursor, JobStatus, ShownSteps, Withdrawn
+from tidelog.client.methods.base import ClientBase
+from tidelog.values.envelope import Envelope, Place
+from tidelog.values.errors import StoreUnavailable, ValueUnreadable
+from tidelog_events.identity import JobId, queue_of
+from tidelog_events.spellings import in_seconds
+from tidelog_events.states import JobState
+from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
+from tidelog_projections.tables.job_values import PartKind, ValuePart
+
+_CHECK_SECONDS: Final = 5.0
+"""How often a follower without news checks for an erasure, an outage and a closed client."""
+
+
+class FollowMethods(ClientBase):
+    """Follows jobs."""
+
+    def follow(
+        self,
+        job_id: str,
+        handler: Callable[..., object] | None = None,
+        *,
+        after: str | None = None,
+        keep_alive: float | timedelta | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
+        """Yield the values that a job emits, their withdrawals and the job's status, until the job has ended.
+
+        Example:
+            ```python
+            job_id = await client.enqueue(add.job(2, 3))
+            updates = [update async for update in client.follow(job_id)]
+            assert updates[-1].state == "Succeeded"
+            ```
+
+        Args:
+            job_id: the job, which may also be on its way to the engine.
+            handler: the job's handler, whose `emits` is the type of the values. Without it, they are JSON.
+            after: the `cursor` of the last update that the reader has, such as a browser's `Last-Event-ID`.
+            keep_alive: repeat the `JobStatus` after this many seconds without an update.
+            timeout: how many seconds to wait for the job to appear, and for Postgres during an outage.
+
+        Raises:
+            InvalidCursor: at the call if `after` is malformed, and in the loop if it is not this job's.
+            WaitTimeout: the job has not appeared in time.
+            JobPurged: the job was purged after the reader had begun.
+            ValueUnreadable: the job's data key was erased, or a value cannot be decrypted or converted.
+        """
+        known, timeout = check_job_id(job_id), in_seconds(timeout)
+        deadline_after(timeout)  # refuses a wrong timeout
+        if handler is not None and not hasattr(handler, "emits"):
+            raise TypeError(f"{handler!r} is not a handler of `@app.job`. Pass a cursor as after=…")
+        if not (pause := inf if keep_alive is None else in_seconds(keep_alive)) > 0:
+            raise ValueError(f"keep_alive is {keep_alive!r}; it must be more than 0 seconds, or None")
+        cursor = None if after is None or after == "" else FollowCursor.parse(after)
+        return _Follower(self, known, handler, cursor, timeout).updates(pause)
+
+
+class _Follower:
+    """One call of `follow`. `handler` is a `JobDefinition`, which is in a higher layer."""
+
+    def __init__(
+        self, client: ClientBase, job_id: JobId, handler: Any, after: FollowCursor | None, timeout: float
+    ) -> None:
+        self._client, self._job_id, self._handler, self._timeout = client, job_id, handler, timeout
+        self._after = after
+        self._cursor = FollowCursor(-1, 0)
+        self._shown = ShownSteps()
+        self._read_at = time.monotonic()
+
+    async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
+        first, news = await self._first_news()
+        key, job = Envelope.of_payload(first.payload or b""), first._replace(payload=None)
+        first, told, told_at = job, None, self._client.reads.seconds()
+        while True:
+            if news.job is None or (job := news.job).enqueue_sequence != first.enqueue_sequence:
+                raise JobPurged(self._job_id)
+            if key is not None and self._client.codec.cipher is not None:
+                with suppress(StoreUnavailable):
+                    await self._client.codec.key_of(key)  # raises after an erasure
+            for part in news.parts:
+                if (update := await self._update_of(part, job)) is not None:
+                    told_at = self._client.reads.seconds()
+                    yield update
+            if not news.has_more:
+                if self._after is not None:
+                    raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
+                # After a requeue, the rows of the next attempt may be ahead of the job's row.
+                is_behind = job.state.is_terminal and self._cursor.lease > job.sequence
+                has_ended = job.state.is_terminal and not is_behind
+                if has_ended and (update := self._last_withdrawal(job)) is not None:
+                    yield update
+                state = JobState.LEASED if is_behind else job.state
+                status = state, job.attempt, job.progress, self._shown.has_dropped or job.has_unwritten
+                if status != told or self._client.reads.seconds() >= told_at + keep_alive:
+                    told, told_at = status, self._client.reads.seconds()
+                    yield JobStatus(*status, str(self._cursor))
+                if has_ended:
+                    return
+            news = await self._next_news(job, news, told_at + keep_alive - self._client.reads.seconds())
+
+    async def _first_news(self) -> tuple[FollowedJob, JobNews]:
+        job_id, reads = self._job_id, self._client.reads
+        # Without catching up, a job that this client has just requeued would still look ended.
+        left = await reads.catch_up(self._client._partition_of(job_id), self._timeout)  # noqa: SLF001
+        news = await (await reads.model()).news(FollowerPlace(job_id), timeout=left)
+        if news is None or (job := news.job) is None:
+            raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
+        if self._handler is not None and (wanted := self._handler.wire_name) != job.wire_name:
+            raise ValueUnreadable(f"{job_id} has the job type {job.wire_name!r}, not {wanted!r}.")
+        self._move_to(FollowCursor(job.enqueue_sequence, 0))
+        return job, news
+
+    async def _next_news(self, job: FollowedJob, last: JobNews, seconds: float) -> JobNews:
+        """Wait for news. After `seconds` or earlier, return the same job without parts."""
+        # No row has the sequence -1, so a follower with further pages gets an answer at once.
+        place = FollowerPlace(self._job_id, -1 if last.has_more else job.sequence, *self._cursor[:2])
+        news, model = None, await self._client.reads.model()
+        try:
+            news = await model.news(place, timeout=max(0.001, min(seconds, _CHECK_SECONDS)))
+            self._read_at = time.monotonic()
+        except ProjectionUnavailable:
+            if time.monotonic() - self._read_at >= self._timeout:
+                raise
+        return news or JobNews(job, [], last.has_more)
+
+    def _move_to(self, cursor: FollowCursor) -> None:
+        self._cursor = cursor
+        if self._after is not None and self._after[:2] == cursor[:2]:
+            self._cursor, self._after = self._after, None
+
+    async def _update_of(self, part: ValuePart, job: FollowedJob) -> Emitted | Withdrawn | None:
+        is_new, void = self._after is None, self._shown.add(part)
+        self._move_to(FollowCursor(part.lease, part.part))
+        if is_new and part.kind == PartKind.VALUES:
+            return Emitted(part.step, await self._values(part.value or b"", job), str(self._cursor))
+        return Withdrawn(void, str(self._cursor)) if is_new and void else None
+
+    def _last_withdrawal(self, job: FollowedJob) -> Withdrawn | None:
+        """A cancelled job keeps what it had emitted so far."""
+        if job.state is JobState.CANCELLED or self._cursor.is_end:
+            return None
+        self._cursor = self._cursor._replace(is_end=True)
+        return Withdrawn(void, str(self._cursor)) if (void := self._shown.withdraw_unfinished()) else None
+
+    async def _values(self, text: bytes, job: FollowedJob) -> list[Any]:
+        from tidelog.values.typed.hints import UnfitValue, value_type  # pydantic takes long to import
+
+        if (envelope := Envelope.parse(text)) is not None:
+            place = Place("emitted", queue_of(self._job_id), job.wire_name)
+            text = (await self._client.codec.key_of(envelope)).decrypt(envelope, place)
+        emits = None if self._handler is None else self._handler.emits
+        try:
+            return list(value_type(GenericAlias(list, Any if emits is None else emits.hint)).decode(text))
+        except UnfitValue as error:
+            raise ValueUnreadable(f"A value that {self._job_id} has emitted {error}") from None
