@@ -20,6 +20,7 @@ from tidelog import (
     Retry,
     StepFailed,
     StrictContext,
+    TryAgain,
     ValueUnreadable,
     WaitTimeout,
 )
@@ -140,6 +141,24 @@ async def test_a_thread_without_context_emits_only_if_its_try_is_certain(app, ca
     reader = await read(app, threads)
     assert reader.shown == ({} if has_failed else {"first": ["word"], "second": ["word"]})
     assert reader.status.dropped == ("asyncio.to_thread" in caplog.text) == has_failed
+
+
+async def test_what_a_failed_try_has_left_running_does_not_join_the_next_try(app):
+    timers = []
+
+    async def speak(ctx) -> None:
+        if not timers:
+            timers.append(asyncio.get_running_loop().call_later(1, ctx.emit, "late"))
+            raise TryAgain(after=0)
+        await asyncio.sleep(2)
+        ctx.emit("right")
+
+    @app.job("again", emits=str)
+    async def again(ctx: StrictContext) -> None:
+        await ctx.gather(ctx.step("speak", speak, ctx), ctx.step("other", asyncio.sleep, 10))
+
+    reader = await read(app, again)
+    assert (reader.shown, reader.status.attempt, reader.status.dropped) == ({"speak": ["right"]}, 1, False)
 
 
 async def test_a_value_that_is_too_large_is_dropped_alone(app, caplog):

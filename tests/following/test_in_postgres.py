@@ -178,8 +178,14 @@ async def test_a_job_succeeds_without_the_right_to_write_and_everybody_is_told(r
 async def test_a_silent_postgres_does_not_make_a_job_time_out(site, monkeypatch, is_long):
     if is_long:
         monkeypatch.setattr(value_writer, "_OUTAGE_SECONDS", 5)
+    signals = []
+
+    async def note(ctx, call_next):
+        signals.append(ctx.cancelled)
+        await call_next()
+
     async with Link.running(site.settings.postgres) as link:
-        talk = talker(app_at(site, link.dsn), timeout=4)
+        talk = talker(app_at(site, link.dsn, middleware=[note]), timeout=4)
         async with site.worker():
             link.is_up.clear()
             job_id = await site.client.enqueue(talk.job())
@@ -189,8 +195,25 @@ async def test_a_silent_postgres_does_not_make_a_job_time_out(site, monkeypatch,
             link.restore()
             reader = await Reader().follow(site.client, job_id)
     assert (reader.status.state, reader.status.attempt, reader.status.dropped) == ("Succeeded", 1, is_long)
+    assert [each.is_set() for each in signals] == [False]
     assert reader.shown == ({} if is_long else TALK)
     assert ("could not reach Postgres" in await warnings(site)) == is_long
+
+
+async def test_the_values_of_a_step_are_stored_before_its_record(site):
+    async def kinds() -> list[str]:
+        return [row["kind"] for row in await rows(site)]
+
+    async with Proxy.running(site.settings.postgres) as proxy:
+        proxy.delay = 0.05
+
+        @app_at(site, proxy.dsn).job("look", emits=str)
+        async def look(ctx: StrictContext) -> list[str]:
+            await ctx.step("first", ctx.emit, "word")
+            return await ctx.step("look", kinds)
+
+        async with site.worker():
+            assert await site.client.call(look.job()) == ["begin", "values", "finish"]
 
 
 async def test_a_write_whose_confirmation_is_lost_is_shown_once(site):

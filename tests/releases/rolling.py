@@ -27,6 +27,8 @@ from tests.providers.postgres import create_database, drop_database, running_pos
 from tests.releases.checkout import ROOT, install
 from tests.releases.stored import RELEASES, Release
 
+from tidelog import App, Emitted, Settings
+
 SECONDS = 180
 ROUNDS = 8
 """How many rounds of jobs each application must complete after each step."""
@@ -63,6 +65,9 @@ class Site:
         self._pythons = {"old": old, "new": sys.executable}
         self._environment = {name: value for name, value in os.environ.items() if "TIDELOG_" not in name}
         self._environment |= {**variables, "PYTHONPATH": str(ROOT)}
+        self.settings = Settings(
+            **{name.removeprefix("TIDELOG_").lower(): variables[name] for name in variables}
+        )
         self._numbers = count()
         self.is_on_postgres = "TIDELOG_LOG" not in variables
 
@@ -229,6 +234,12 @@ async def _outcomes(dsn: str) -> dict[str, str]:
     return dict(map(tuple, rows))
 
 
+async def _emitted(settings: Settings) -> list[str]:
+    async with App(settings).client() as client, asyncio.timeout(SECONDS):
+        updates = client.follow(await client.enqueue("book", {}, queue="trips"))
+        return [value async for each in updates if isinstance(each, Emitted) for value in each.values]
+
+
 def audit(site: Site, dsn: str) -> int:
     """Returns the number of jobs."""
     site.stop(*(process for process in site.running if process.role == "client"))
@@ -258,6 +269,8 @@ def audit(site: Site, dsn: str) -> int:
         raise UpgradeFailed(
             f"a job that was enqueued during the upgrade is {states} after a cancel by filter"
         )
+    if (values := asyncio.run(_emitted(site.settings))) != ["shipped"]:
+        raise UpgradeFailed(f"a follower has got {values}")
     site.stop(*reversed(site.running))
     return len(jobs)
 

@@ -5,13 +5,20 @@ from tests.releases.shop import app, note
 import tidelog
 
 Context = getattr(tidelog, "StrictContext", tidelog.JobContext)
+EMITS = {"emits": str} if hasattr(Context, "emit") else {}
 
 
-@(tidelog.App() if Context is tidelog.JobContext else app).job("book", queue="trips")
+def ship(ctx: Context) -> None:
+    note("runs.txt", f"{ctx.job_id} ship")
+    if EMITS:
+        ctx.emit("shipped")
+
+
+@(tidelog.App() if Context is tidelog.JobContext else app).job("book", queue="trips", **EMITS)
 async def book(ctx: Context) -> None:
     await ctx.step("charge", note, "runs.txt", ctx.job_id)
     await ctx.sleep("pause", 1)
-    await ctx.step("ship", note, "runs.txt", f"{ctx.job_id} ship")
+    await ctx.step("ship", ship, ctx)
 
 
 if hasattr(Context, "on_cancel"):
