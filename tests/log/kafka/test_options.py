@@ -190,7 +190,7 @@ def test_incomplete_credentials_are_rejected() -> None:
 
 async def test_large_batches_are_compressed_unless_the_setting_says_none(kafka_address: str) -> None:
     topic, sizes = f"topic-{uuid4().hex}", []
-    settings = [{}, {"kafka_compression": "ZSTD"}, {"kafka_compression": "none"}]
+    settings = [{}, *({"kafka_compression": name} for name in ("ZSTD", "lz4", "snappy", "none"))]
     for partition, setting in enumerate(settings):
         options = Settings(log=f"kafka://{kafka_address}", **setting).kafka
         async with await KafkaLog.open(kafka_address, options) as log:
@@ -199,7 +199,7 @@ async def test_large_batches_are_compressed_unless_the_setting_says_none(kafka_a
                 await appender.append([record(topic, "x" * 1_000, partition=partition)] * 50, timeout=SECONDS)
             assert values(await read_to_end(log, topic, partition)) == ["x" * 1_000] * 100
             sizes = await log.partition_bytes(topic)
-    assert [size < 10_000 for size in sizes] == [True, True, False]
+    assert [size < 10_000 for size in sizes] == [True, True, True, True, False]
     assert sizes[0] != sizes[1]
 
 

@@ -24,7 +24,7 @@ from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
 from tidelog.log.kafka.options import Compression
-from tidelog.log.kafka.patches.producer import GzipBatchBuilder, end_transactions
+from tidelog.log.kafka.patches.producer import FastBatchBuilder, end_transactions
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
 from tidelog.log.port import (
@@ -200,10 +200,13 @@ async def send(
 
 
 def _new_batch(producer: AIOKafkaProducer, compression: Compression, is_transactional: bool) -> BatchBuilder:
-    if compression not in {"none", "gzip"}:
+    if compression == "snappy":  # it has no levels
         return producer.create_batch()
-    builder = GzipBatchBuilder if compression == "gzip" else BatchBuilder
-    return builder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
+    if compression == "none":
+        return BatchBuilder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
+    builder = FastBatchBuilder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
+    builder.codec = compression
+    return builder
 
 
 async def confirm(batches: Batches) -> None:

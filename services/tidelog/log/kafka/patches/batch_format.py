@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import gzip
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from struct import pack_into, unpack_from
 from typing import Final
 
@@ -14,7 +15,12 @@ from aiokafka.record.util import calc_crc32c, decode_varint
 _LENGTH_AT, _MAGIC_AT, _CRC_AT, ATTRIBUTES_AT, RECORDS_AT = 8, 16, 17, 21, 61
 """Where the fields of a record batch begin, in Kafka's format 2."""
 _FORMAT: Final = 2
-_GZIP: Final = 1
+_COMPRESS: Final[Mapping[str, tuple[int, Callable[[bytes], bytes]]]] = {
+    "gzip": (1, partial(gzip.compress, compresslevel=1, mtime=0)),
+    "lz4": (3, partial(codec.lz4_encode, level=1)),
+    "zstd": (4, partial(codec.zstd_encode, level=1)),
+}
+"""For each codec that has levels: its number in a batch's attributes, and its fast level."""
 _CODEC_BITS: Final = 0b111
 _MENDED_BYTES: Final = 4 * 1024 * 1024
 """Mending decompresses. So a partition's batches beyond this size are dropped, and fetched again."""
@@ -27,10 +33,11 @@ def mend_header_names(fetched: Response) -> None:
         partitions[:] = [(*fields, b"".join(_batches(data or b""))) for *fields, data in partitions]
 
 
-def gzip_batch(plain: bytearray) -> bytearray:
-    """Compress a batch at the fastest level, unless that makes it no smaller."""
-    batch = bytearray(plain[:RECORDS_AT]) + gzip.compress(plain[RECORDS_AT:], 1, mtime=0)
-    batch[ATTRIBUTES_AT + 1] |= _GZIP
+def compress_batch(plain: bytearray, name: str) -> bytearray:
+    """Compress a batch at level 1, unless that makes it no smaller."""
+    number, compress = _COMPRESS[name]
+    batch = bytearray(plain[:RECORDS_AT]) + compress(bytes(plain[RECORDS_AT:]))
+    batch[ATTRIBUTES_AT + 1] |= number
     _seal_batch(batch)
     return batch if len(batch) < len(plain) else plain
 

@@ -6,17 +6,18 @@ from itertools import chain
 from aiokafka import AIOKafkaProducer
 from aiokafka.producer.message_accumulator import BatchBuilder
 
-from tidelog.log.kafka.patches.batch_format import gzip_batch
+from tidelog.log.kafka.patches.batch_format import compress_batch
 
 
-class GzipBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
-    """Compresses at gzip's fastest level. aiokafka always takes the slowest."""
+class FastBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
+    """Compresses with `codec` at level 1. aiokafka always takes 9 for gzip and lz4, and 3 for zstd."""
 
+    codec: str
     _compressed: bytearray | None = None
 
     def _build(self) -> bytearray:
         if self._compressed is None:
-            self._compressed = gzip_batch(super()._build())
+            self._compressed = compress_batch(super()._build(), self.codec)
         return self._compressed
 
 
