@@ -110,6 +110,8 @@ class Settings(BaseSettings):
             rollout stops the next engine only then. By default, it waits for the engine's own partitions.
         small_transactions: whether engines split every cascade and signal of more than 32 MB, so that a
             transaction stays below 64 MB. By default, they first try to commit it as a whole.
+        shortcut: whether the worker and the clients in the process of an engine pass it their commands in
+            memory, which saves commits. It applies to `tidelog up` and `running`, with the log in Postgres.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
         large_values: where values go that are too large for the log: `postgres`, an absolute path, or a URL
@@ -195,6 +197,7 @@ class Settings(BaseSettings):
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
     small_transactions: Switch = False
+    shortcut: Switch = True
     history: History = History.DETAIL
     archive: Switch = False
     large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None

@@ -476,6 +476,19 @@ BEGIN
     WHERE r.partition_id = $1 AND r.id >= from_id AND r.id < from_id + length ORDER BY r.id;
 END $$;
 
+-- The end offset of a partition if each id that was ever taken has an offset or is known to be unused. Otherwise NULL,
+-- and the caller needs `publish`, which searches the records.
+CREATE OR REPLACE FUNCTION settled_end(partition_id integer) RETURNS bigint LANGUAGE plpgsql
+SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN (
+        SELECT tail.end_offset
+        FROM (SELECT * FROM tidelog_log.spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1) tail
+        WHERE pg_catalog.isempty(tail.gaps) AND pg_catalog.isempty(tail.old_gaps)
+            AND tail.next_id - 1 = pg_catalog.pg_sequence_last_value('tidelog_log.record_ids_' || $1::text)
+    );
+END $$;
+
 -- The offset after the last row or block that was appended before `at` (milliseconds since 1970).
 -- Bisects, because times grow with the offsets, except where a clock was set back.
 CREATE OR REPLACE FUNCTION offset_at(partition_id integer, low bigint, high bigint, at bigint) RETURNS bigint

@@ -1,0 +1,1 @@
+-- Adds `settled_end`, which an engine calls before it takes commands from its own process.
