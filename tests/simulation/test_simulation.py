@@ -89,6 +89,8 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
     assert sum(result.prefetched for result in results.values()) >= 20
     assert sum(result.from_copies for result in results.values()) >= 20
+    assert sum(result.unlogged for result in results.values()) >= 100
+    assert Fault.CRASH_AFTER_OFFER not in coverage.missing
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
     assert len(coverage.missing - SAGA_FEATURES.keys() - set(SIZE_FEATURES)) <= 6, (
