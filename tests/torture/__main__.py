@@ -20,6 +20,7 @@ def main() -> int:
     parser = arguments("tests.torture", __doc__, 600.0)
     parser.add_argument("--log", choices=("kafka", "postgres"), default="kafka")
     parser.add_argument("--prefetch", type=int, default=0, help="for the workers; adds bursts of short jobs")
+    parser.add_argument("--up", action="store_true", help="run engines and workers together, in `tidelog up`")
     given = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="tidelog-torture-"))
     options = Options(
@@ -29,6 +30,7 @@ def main() -> int:
         repacks=True,
         pipes=True,
         prefetch=given.prefetch,
+        up=given.up,
         mix=Mix(bursts=0.15 if given.prefetch else 0.0),
     )
     outcome = execute("Torture", options, given.log, folder)

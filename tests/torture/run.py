@@ -88,6 +88,7 @@ class Options:
         repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
         pipes: whether, on Kafka, a source and a sink run too, with `rate` records a second.
         prefetch: that of the workers.
+        up: whether the engines are `tidelog up`. Only the worker with encryption then runs apart from them.
         hosts: by the name of a process, such as `engine-0`, the host on which it runs.
     """
 
@@ -103,6 +104,7 @@ class Options:
     repacks: bool = False
     pipes: bool = False
     prefetch: int = 0
+    up: bool = False
     hosts: Mapping[str, Host] = field(default_factory=dict)
 
 
@@ -317,6 +319,8 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
             *limits,
         ],
     }
+    if options.up:
+        arguments["engine"] = ["up", *arguments.pop("worker")[1:], "--no-monitor", "--metrics", "off"]
     roles = {
         name: [
             Role(f"{name}-{n}", of_role, environment | {"TIDELOG_STORE": str(folder / f"store-{n}")}, folder)
@@ -325,7 +329,7 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         for name, of_role in arguments.items()
     }
     with_keys = ["worker", "tests.torture.jobs:app", "--weights", f"{encrypted.QUEUE}=1", *limits]
-    roles["worker"].append(
+    roles.setdefault("worker", []).append(
         Role("worker-encrypted", with_keys, {**environment, encrypted.SWITCH: "1"}, folder)
     )
     return roles
