@@ -46,8 +46,8 @@ QUIET_STAYS = Figure("disk that stays, one by one", "B/job")
 IDLE = Figure("idle", "% of a core")
 IDLE_REQUESTS = Figure("idle: requests to Kafka", "1/s")
 
-STEPS_ONLY: Final = ("restate", "dbos", "absurd")
-"""The tools that are only in the scenarios `steps` and `wide`."""
+STEPS_ONLY: Final = ("tidelog-inside", "restate", "dbos", "absurd")
+"""The tools that are only in the scenarios `steps`, `wide` and `long`."""
 
 _AT_ONCE: Final = 10_000
 _AT_ONCE_WHILE_RUNNING: Final = 500
@@ -264,6 +264,8 @@ class Scenario:
 
     def suits(self, tool: str) -> bool:
         """Whether the tool can run it."""
+        if self is SCENARIOS["long"] and tool in {"restate", "absurd"}:
+            return False
         if self.run is None:
             return tool in {"tidelog", "tidelog-kafka", *STEPS_ONLY}
         if tool.endswith("-prefetch"):
@@ -285,6 +287,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "idle": Scenario(_idle, 1, scales=False),
     "steps": Scenario(None, 1_000, slots=50),
     "wide": Scenario(None, 10, scales=False, slots=50),
+    "long": Scenario(None, 5, scales=False, slots=50),
     "crowd": Scenario(_crowd, 3_000),
 }
 

@@ -1,4 +1,4 @@
-"""Durable jobs in Tidelog, Restate, DBOS and Absurd: the scenarios `steps` and `wide` of `make bench-peers`.
+"""Durable jobs in Tidelog, Restate, DBOS and Absurd: `steps`, `wide` and `long` in `make bench-peers`.
 
 Each step is recorded before the next one starts, and each caller waits for its result. Earlier releases run
 this file too, so it does without strict handlers and `client.call` where they are missing.
@@ -7,6 +7,7 @@ this file too, so it does without strict handlers and `client.call` where they a
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -36,6 +37,10 @@ _ADDS: Final = {"plain": 1, "three_steps": len(STEPS), "one_call": 1}
 """What each job adds to its number."""
 _WIDE: Final = ("hundred_steps", "hundred_calls")
 """The jobs of the scenario `wide`. They add `WIDTH`."""
+_LONG: Final = "two_hundred_steps_in_a_row"
+"""The job of the scenario `long`. It adds `_LENGTH`."""
+_LENGTH: Final = 200
+_JOBS: Final = {"steps": _ADDS, "wide": dict.fromkeys(_WIDE, WIDTH), "long": {_LONG: _LENGTH}}
 _ALONE_JOBS: Final = 100
 _SETTLE_SECONDS: Final = 0.6
 """A projector writes its rows up to half a second after the results, and that work must count too."""
@@ -56,6 +61,14 @@ async def three_steps(ctx: Context, number: int) -> int:
     """A job with three steps in sequence."""
     for name in STEPS:
         number = await ctx.step(name, add_one, number)
+    return number
+
+
+@app.job("long", queue="bench")
+async def long(ctx: Context, number: int) -> int:
+    """A job with many steps in sequence."""
+    for index in range(_LENGTH):
+        number = await ctx.step(f"step-{index}", add_one, number)
     return number
 
 
@@ -84,17 +97,30 @@ async def _tidelog(setup: Setup, database: Any) -> AsyncIterator[Calls]:
     """With engine, projector and worker in their own processes."""
     worker = [sys.executable, *role("worker", "bench.workflows:app", "--concurrency", str(setup.slots))]
     async with Tidelog.running(setup, database), process(worker), app.client() as client:
+        yield _calls_of(client)
 
-        async def call(handler: Any, number: int) -> int:
-            if hasattr(client, "call"):
-                return int(await client.call(handler.job(number), timeout=60))
-            job = await client.wait(await client.enqueue(handler.job(number)), timeout=60)
-            return int(str(job.output_value))
 
-        jobs = {"plain": plain, "three_steps": three_steps, "hundred_steps": hundred_steps}
-        if hasattr(Context, "call"):
-            jobs |= {"one_call": one_call, "hundred_calls": hundred_calls}
-        yield {name: partial(call, job) for name, job in jobs.items()}
+@asynccontextmanager
+async def _tidelog_inside(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
+    """With all roles in the caller's process, as in DBOS."""
+    os.environ.update(
+        TIDELOG_LOG=setup.postgres, TIDELOG_POSTGRES=setup.postgres, TIDELOG_STORE=f"{setup.folder}/store"
+    )
+    async with tidelog.running(app, concurrency=setup.slots) as client:
+        yield _calls_of(client)
+
+
+def _calls_of(client: tidelog.Client) -> Calls:
+    async def call(handler: Any, number: int) -> int:
+        if hasattr(client, "call"):
+            return int(await client.call(handler.job(number), timeout=60))
+        job = await client.wait(await client.enqueue(handler.job(number)), timeout=60)
+        return int(str(job.output_value))
+
+    jobs = {"plain": plain, "three_steps": three_steps, "hundred_steps": hundred_steps, _LONG: long}
+    if hasattr(Context, "call"):
+        jobs |= {"one_call": one_call, "hundred_calls": hundred_calls}
+    return {name: partial(call, job) for name, job in jobs.items()}
 
 
 @asynccontextmanager
@@ -112,15 +138,15 @@ async def _dbos(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
     DBOS(config={"name": "bench", "system_database_url": setup.postgres, "log_level": "WARNING"})
     step = DBOS.step()(add_one)
 
-    async def workflow(number: int) -> int:
-        for _ in STEPS:
+    async def workflow(steps: int, number: int) -> int:
+        for _ in range(steps):
             number = await step(number)
         return number
 
     call = DBOS.workflow()(workflow)
     await asyncio.to_thread(DBOS.launch)
     try:
-        yield {"three_steps": call}
+        yield {"three_steps": partial(call, len(STEPS)), _LONG: partial(call, _LENGTH)}
     finally:
         await asyncio.to_thread(DBOS.destroy)
 
@@ -162,6 +188,7 @@ async def _work_for_absurd(dsn: str, slots: int) -> None:
 WORKFLOW_TOOLS: Final[Mapping[str, Callable[[Setup, Any], AbstractAsyncContextManager[Calls]]]] = {
     "tidelog": _tidelog,
     "tidelog-kafka": _tidelog,
+    "tidelog-inside": _tidelog_inside,
     "restate": _restate,
     "dbos": _dbos,
     "absurd": _absurd,
@@ -173,19 +200,19 @@ async def measure_steps(setup: Setup, meter: Meter) -> Mapping[Figure, float]:
     values: dict[Figure, float] = {}
     async with WORKFLOW_TOOLS[setup.tool](setup, meter.database) as calls:
         for name, call in calls.items():
-            if (name in _WIDE) == (setup.scenario == "wide"):
+            if name in _JOBS[setup.scenario]:
                 values |= await _measure_job(name, call, setup, meter)
     return values
 
 
 async def _measure_job(name: str, call: Call, setup: Setup, meter: Meter) -> Mapping[Figure, float]:
-    """Run a job with as many callers as slots, and then with a single one. A wide job has only one."""
+    """Run a job with as many callers as slots, and then with a single one. A large job has only one."""
 
     async def run(jobs: int) -> list[float]:
         times = []
         for number in range(jobs):
             began = time.perf_counter()
-            if await call(number) != number + _ADDS.get(name, WIDTH):
+            if await call(number) != number + _JOBS[setup.scenario][name]:
                 raise MeasureFailed(f"the job {name} gave a wrong result")
             times.append(1_000 * (time.perf_counter() - began))
         return times
@@ -195,10 +222,10 @@ async def _measure_job(name: str, call: Call, setup: Setup, meter: Meter) -> Map
         return await meter.read(())
 
     title, values = name.replace("_", " "), {}
-    await asyncio.gather(*(run(4) for _ in range(1 if name in _WIDE else setup.slots)))
+    await asyncio.gather(*(run(4) for _ in range(setup.slots if name in _ADDS else 1)))
     await meter.database.execute("ANALYZE")
     before = await usage()
-    if name not in _WIDE:
+    if name in _ADDS:
         each, began = max(1, setup.jobs // setup.slots), time.perf_counter()
         await asyncio.gather(*(run(each) for _ in range(setup.slots)))
         seconds, after = time.perf_counter() - began, await usage()
@@ -206,7 +233,7 @@ async def _measure_job(name: str, call: Call, setup: Setup, meter: Meter) -> Map
         values[Figure(many, "jobs/s")] = jobs / seconds
         values[Figure(f"{many}: CPU", "µs/job")] = 1_000_000 * (after - before).cpu / jobs
         before = after
-    jobs, alone = setup.jobs if name in _WIDE else _ALONE_JOBS, f"{title}, one at a time"
+    jobs, alone = _ALONE_JOBS if name in _ADDS else setup.jobs, f"{title}, one at a time"
     times, used = await run(jobs), await usage() - before
     values |= {
         Figure(f"{alone}: call to result, p50", "ms"): median(times),
