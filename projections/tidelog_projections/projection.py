@@ -339,9 +339,9 @@ class Projection:
         return await self._news.wait(place, timeout=timeout)
 
     async def _find_news(self, places: Collection[FollowerPlace]) -> dict[FollowerPlace, JobNews]:
-        """Values pass through no projector, so only a follower whose job has no row yet wakes one."""
+        """Values pass through no projector, so followers wake one only for a job's first and last row."""
         found = await self.read(following.news, places)
-        if any(place.sequence is None and place not in found for place in places):
+        if any(found[place].announces_end if place in found else place.sequence is None for place in places):
             await self.wake()
         return found
 

@@ -24,8 +24,9 @@ def declare(app, tick):
             else:
                 ctx.emit(word)
             await asyncio.sleep(random.choice([0, tick]))
-        asyncio.get_running_loop().call_later(tick, ctx.emit, "late")
-        match fault or (number < 3 and random.choice(["", "", "now", "later", "snooze"])):
+        if fault := fault or (number < 3 and random.choice(["", "", "now", "later", "snooze"])):
+            asyncio.get_running_loop().call_later(tick, ctx.emit, "late")
+        match fault:
             case "now":
                 raise TryAgain(after=0)
             case "later":

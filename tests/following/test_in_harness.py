@@ -148,17 +148,66 @@ async def test_what_a_failed_try_has_left_running_does_not_join_the_next_try(app
 
     async def speak(ctx) -> None:
         if not timers:
-            timers.append(asyncio.get_running_loop().call_later(1, ctx.emit, "late"))
+            timers.append(asyncio.get_running_loop().call_later(20, ctx.emit, "late"))
             raise TryAgain(after=0)
-        await asyncio.sleep(2)
+        await asyncio.sleep(30)
         ctx.emit("right")
 
     @app.job("again", emits=str)
     async def again(ctx: StrictContext) -> None:
-        await ctx.gather(ctx.step("speak", speak, ctx), ctx.step("other", asyncio.sleep, 10))
+        await ctx.gather(ctx.step("speak", speak, ctx), ctx.step("other", asyncio.sleep, 100))
 
     reader = await read(app, again)
     assert (reader.shown, reader.status.attempt, reader.status.dropped) == ({"speak": ["right"]}, 1, False)
+
+
+async def test_a_task_of_a_finished_step_cannot_emit_for_the_next_one_in_silence(app, caplog):
+    async def connect(ctx) -> None:
+        asyncio.get_running_loop().call_later(1, ctx.emit, "lost")
+
+    @app.job("session", emits=str)
+    async def session(ctx: StrictContext) -> None:
+        await ctx.step("connect", connect, ctx)
+        await ctx.step("ask", asyncio.sleep, 2)
+
+    reader = await read(app, session)
+    assert (reader.shown, reader.status.dropped) == ({}, True)
+    assert "'connect'" in caplog.text
+
+
+@pytest.mark.parametrize("failing_at", [None, 1, 3])
+async def test_a_try_that_resumes_behind_withdrawn_values_lacks_them(app, failing_at):
+    @app.job("import", emits=int)
+    async def import_orders(ctx: JobContext) -> None:
+        while (number := ctx.cursor or 0) < 4:
+            if (number, ctx.attempt) == (failing_at, 1):
+                raise OSError
+            if number > 1:
+                ctx.emit(number)
+            ctx.save_cursor(number + 1)
+
+    reader = await read(app, import_orders)
+    assert (reader.shown[None], reader.status.dropped) == (
+        ([3], True) if failing_at == 3 else ([2, 3], False)
+    )
+
+
+async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(slow):
+    old = (earlier := App()).job("slow")(lambda: None)
+    async with Harness(earlier) as h:
+        job_id = await h.enqueue(old.job())
+        assert [(await Reader().follow(h, job_id, each)).status.dropped for each in (old, slow)] == [
+            False,
+            True,
+        ]
+
+
+def test_a_view_can_peek_at_a_sync_follower_and_close_it(app, slow):
+    with SyncHarness(app) as h:
+        updates = app.sync_client().follow(h.enqueue(slow.job()))
+        assert next(updates).state == "Scheduled"
+        updates.close()
+        assert list(updates) == []
 
 
 async def test_a_value_that_is_too_large_is_dropped_alone(app, caplog):

@@ -12,7 +12,7 @@ from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
 from tests.projections.test_attachments import role  # noqa: F401
 from tests.providers.proxy import Link, Proxy
 
-from tidelog import App, Snooze, StrictContext
+from tidelog import App, JobContext, Snooze, StrictContext
 from tidelog.admin.doctor.findings import CheckContext
 from tidelog.admin.doctor.queues import check_failures
 from tidelog.encryption import DataKeyErased, Encryption, Keys
@@ -216,6 +216,19 @@ async def test_the_values_of_a_step_are_stored_before_its_record(site):
             assert await site.client.call(look.job()) == ["begin", "values", "finish"]
 
 
+async def test_a_follower_does_not_download_the_values_before_its_cursor(site):
+    @site.app.job("long", emits=str)
+    async def long(ctx: JobContext) -> None:
+        for _ in range(50):
+            ctx.emit("x" * 20_000)
+
+    async with site.worker(), Proxy.running(site.settings.postgres) as proxy:
+        reader = await Reader().follow(site.client, job_id := await site.client.enqueue(long.job()))
+        async with app_at(site, proxy.dsn).client() as client:
+            assert len((await reader.follow(client, job_id)).shown[None]) == 50
+    assert proxy.downloaded < 20_000
+
+
 async def test_a_write_whose_confirmation_is_lost_is_shown_once(site):
     async with Proxy.running(site.settings.postgres) as proxy:
         talk, proxy.swallow = talker(app_at(site, proxy.dsn)), b'["secret"]'
@@ -274,3 +287,18 @@ async def test_an_upgrade_shows_values_only_to_the_readers_of_steps(role, postgr
         found = await connection.fetch("SELECT value FROM job_values WHERE (lease, step) = (1, 's')")
     await connection.close()
     assert bool(found) == is_readable
+
+
+async def test_a_follower_wakes_the_projector_for_the_end_of_its_job(postgres_dsn):
+    async with OneProcess(postgres_dsn) as site, site.engine():
+        talk, woken = talker(site.app), asyncio.Event()
+        async with site.projector():
+            job = await site.client.get(await site.client.enqueue(talk.job()))
+        async with site.worker():
+            await until(lambda: site.sql("SELECT FROM tidelog.job_values WHERE part = 6"))
+        async with site.projection.postgres.session() as connection:
+            await connection.add_listener("tidelog_projectors", listener := lambda *_: woken.set())
+            async with site.app.client() as client:
+                await anext(client.follow(job.job_id))
+            await until(woken.is_set)
+            await connection.remove_listener("tidelog_projectors", listener)

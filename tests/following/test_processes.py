@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from uuid import uuid4
 
 import httpx
@@ -13,12 +13,12 @@ from tests.docs.blocks import ROOT, blocks_of
 from tests.following.readers import Reader
 from tests.one_process import until
 
-from tidelog import App, Retry, Settings
+from tidelog import App, Emitted, Retry, Settings
 
 SUPPORT = """
-import asyncio
+import asyncio, time
 from pathlib import Path
-from tidelog import App, StrictContext, TryAgain
+from tidelog import App, JobContext, StrictContext, TryAgain
 
 app = App()
 
@@ -37,6 +37,13 @@ async def count(ctx) -> list[str]:
 async def counter(ctx: StrictContext) -> list[str]:
     await ctx.step("greet", ctx.emit, "hello")
     return await ctx.step("count", count, ctx)
+
+@app.job("endless", emits=str)
+def endless(ctx: JobContext) -> None:
+    while not ctx.client.is_closed:
+        ctx.emit("word")
+        time.sleep(0.01)
+    ctx.emit("last")
 
 async def speak(ctx) -> None:
     if Path("fail").exists():
@@ -123,3 +130,16 @@ def test_a_browser_reconnects_after_a_restart_and_drops_the_failed_try(installed
             assert http.get("/cup/events", headers={"Last-Event-ID": "'; --"}).status_code == 400
             assert http.get("/%00/events").status_code == 400
             assert "not available" in http.get("/cup/events", headers={"Last-Event-ID": "99-99"}).text
+
+
+@pytest.mark.parametrize("installed", ["postgres"], indirect=True)
+def test_a_deploy_that_releases_an_emitting_thread_logs_no_loss(installed):
+    cli, app = installed
+    cli.enqueue("endless", "default/a", {})
+    with (
+        cli.start("worker", "support:app", "--grace-seconds", "0") as worker,
+        closing(app.sync_client()) as client,
+    ):
+        assert any(isinstance(each, Emitted) for each in client.follow("default/a"))
+        worker.stop()
+    assert "ctx.emit" not in "".join(worker.said)

@@ -10,7 +10,7 @@ from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
 from tidelog_events.wire import decode
 from tidelog_projections.postgres.lookups import select
-from tidelog_projections.tables.job_values import ROW_BYTES, UNWRITTEN_TAG, ValuePart, is_used
+from tidelog_projections.tables.job_values import ROW_BYTES, UNWRITTEN_TAG, PartKind, ValuePart, is_used
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
@@ -20,13 +20,22 @@ if TYPE_CHECKING:
 _PAGE_BYTES: Final = 65_536
 """A follower gets no further row in one poll once it has this much."""
 _JOB: Final = "sequence, enqueue_sequence, wire_name, state, attempt, progress, payload"
+_PARTS: Final = """
+SELECT lease, part, partition, total, kind, step,
+    CASE WHEN kind <> 'values' OR (lease, part) > (n.known_lease, n.known_part) THEN value END AS value,
+    kind = 'values' AND lag(kind) OVER w = kind AND lag(step) OVER w IS NOT DISTINCT FROM step AS is_repeat
+FROM tidelog.job_values
+WHERE job_id = n.job_id AND (lease, part) > (greatest(n.lease, j.enqueue_sequence), n.part)
+    AND j.sequence IS NOT NULL
+WINDOW w AS (ORDER BY lease, part ROWS 1 PRECEDING)
+"""
 # One statement, so a follower that sees the end of a job also sees all rows that came before it.
 _NEWS: Final = f"""
 SELECT n.number, v.parts, v.has_more, j.sequence, j.enqueue_sequence, j.wire_name, j.state, j.attempt,
     j.progress, CASE WHEN n.sequence IS NULL AND j.payload::text LIKE '{{%"data_key"%' THEN j.payload END,
     '{UNWRITTEN_TAG}' = ANY(ARRAY({select("key", "tidelog.job_tags", "job_id", "ARRAY[n.job_id]")}))
-FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::integer[])
-    WITH ORDINALITY AS n (job_id, sequence, lease, part, number)
+FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::integer[], $5::bigint[], $6::integer[])
+    WITH ORDINALITY AS n (job_id, sequence, lease, part, known_lease, known_part, number)
 LEFT JOIN LATERAL ({select(_JOB, "tidelog.jobs", "job_id", "ARRAY[n.job_id]")} LIMIT 1) AS j ON true,
 LATERAL (
     SELECT array_agg((lease, part, partition, total, kind, step, value) ORDER BY lease, part)
@@ -34,9 +43,8 @@ LATERAL (
     FROM (
         SELECT lease, part, partition, total, kind, step, value, size,
             sum(size) OVER (ORDER BY lease, part ROWS UNBOUNDED PRECEDING) AS bytes
-        FROM tidelog.job_values, LATERAL (SELECT {ROW_BYTES} + coalesce(octet_length(value), 0) AS size) AS s
-        WHERE job_id = n.job_id AND (lease, part) > (greatest(n.lease, j.enqueue_sequence), n.part)
-            AND j.sequence IS NOT NULL
+        FROM ({_PARTS}) AS parts, LATERAL (SELECT {ROW_BYTES} + coalesce(octet_length(value), 0) AS size) AS s
+        WHERE (lease, part) >= (n.known_lease, n.known_part) OR is_repeat IS NOT TRUE
         ORDER BY lease, part LIMIT {_PAGE_BYTES // ROW_BYTES + 1}
     ) AS page
 ) AS v
@@ -53,12 +61,17 @@ FROM pg_class WHERE oid = to_regclass('tidelog.job_values')
 
 
 class FollowerPlace(NamedTuple):
-    """The last row of a job and the last part that a follower has read. At first, it has read neither."""
+    """The last row of a job and the last part that a follower has read. At first, it has read neither.
+
+    Up to the known part, its reader has the values already, so it needs only the first part of each series.
+    """
 
     job_id: JobId
     sequence: int | None = None
     lease: int = -1
     part: int = 0
+    known_lease: int = -1
+    known_part: int = 0
 
 
 class FollowedJob(NamedTuple):
@@ -80,6 +93,12 @@ class JobNews(NamedTuple):
     job: FollowedJob | None
     parts: list[ValuePart]
     has_more: bool = False
+
+    @property
+    def announces_end(self) -> bool:
+        """Whether the handler has returned, and the job's row does not show that yet."""
+        is_live = self.job is not None and not self.job.state.is_terminal
+        return is_live and any((each.kind, each.step) == (PartKind.FINISH, None) for each in self.parts[-1:])
 
 
 async def news(connection: Connection, followers: Collection[FollowerPlace]) -> dict[FollowerPlace, JobNews]:

@@ -5,7 +5,7 @@ CREATE TABLE job_values (
     part      integer NOT NULL,  -- the number of the row within the attempt
     partition integer NOT NULL,
     total     integer NOT NULL,  -- the bytes of the job's rows up to this one
-    kind      text NOT NULL,     -- begin, values, finish, withdraw or drop
+    kind      text NOT NULL,     -- begin, values, finish, withdraw, resume or drop
     step      text,              -- null in a handler without steps
     value     bytea,             -- a JSON list of values, or its envelope; for `begin`, the names of the recorded steps
     PRIMARY KEY (job_id, lease, part)

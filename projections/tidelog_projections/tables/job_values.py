@@ -95,6 +95,8 @@ class PartKind(StrEnum):
     FINISH = "finish"
     """A step has returned. Even one that emits nothing has this row, so its absence shows a loss."""
     WITHDRAW = "withdraw"
+    RESUME = "resume"
+    """A try has read a saved cursor, so it may not repeat what earlier tries have emitted."""
     DROP = "drop"
     """The worker has dropped a value."""
 

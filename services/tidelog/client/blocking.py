@@ -55,6 +55,8 @@ def _blocking(value: object, wait: Wait, timeout: float) -> Any:
         return wraps(value)(
             lambda *args, **options: call_and_wait(value, args, options, wait, timeout_of(options, timeout))
         )
+    if inspect.isasyncgen(value):
+        return iter(Blocking(value, wait, timeout))
     return Blocking(value, wait, timeout) if _is_async(type(value)) else value
 
 

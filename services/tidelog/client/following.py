@@ -50,7 +50,7 @@ class JobStatus:
 
     Attributes:
         state, attempt, progress: as in `JobRecord`.
-        dropped: whether values are missing. Show the job's output instead, once it has succeeded.
+        dropped: whether values may be missing. Show the job's output instead, once it has succeeded.
         cursor: as in `Emitted`.
     """
 
@@ -86,6 +86,11 @@ class ShownSteps:
         self.has_dropped = False
         self._shown: dict[str | None, None] = {}
         self._finished: set[str | None] = set()
+        self._withdrawn: set[str | None] = set()
+
+    def lacks_success(self, *, emits: bool) -> bool:
+        """Whether the attempt that succeeded has left no rows, although the job `emits` or has emitted."""
+        return None not in self._finished and bool(emits or self._shown or self._withdrawn)
 
     def add(self, part: ValuePart) -> tuple[str | None, ...]:
         """Take the next row, and return the steps that it withdraws."""
@@ -97,7 +102,10 @@ class ShownSteps:
                 self._finished.add(part.step)
             case PartKind.WITHDRAW if part.step in self._shown:
                 del self._shown[part.step]
+                self._withdrawn.add(part.step)
                 return (part.step,)
+            case PartKind.RESUME:
+                self.has_dropped |= part.step in self._withdrawn
             case PartKind.BEGIN:
                 recorded = msgspec.json.decode(part.value or b"", type=set[str])
                 self.has_dropped |= not recorded <= self._finished
@@ -109,4 +117,5 @@ class ShownSteps:
         """Withdraw the steps that have not returned, since their worker may have died, and return them."""
         void = tuple(step for step in self._shown if step not in self._finished)
         self._shown = {step: None for step in self._shown if step in self._finished}
+        self._withdrawn.update(void)
         return void

@@ -505,7 +505,9 @@ class JobContext(Generic[StateT_co]):
     @property
     def cursor(self) -> Any:
         """What `save_cursor` saved last, in this attempt or an earlier one. None before that."""
-        return self._steps.cursor.value
+        if (value := self._steps.cursor.value) is not None and self._emitter is not None:
+            self._emitter.resume()
+        return value
 
     def save_cursor(self, value: object) -> None:
         """Save the position of a loop, for the next attempt. Call it as often as you like.

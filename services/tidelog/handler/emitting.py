@@ -29,6 +29,8 @@ class _Try:
     emitter: Emitter
     step: str | None
     has_emitted: bool = False
+    has_resumed: bool = False
+    has_finished: bool = False
 
 
 _current: Final[ContextVar[_Try | None]] = ContextVar("tidelog_emitting", default=None)
@@ -88,6 +90,8 @@ class Emitter:
     def _try_of_caller(self) -> _Try | None:
         """A thread without the context of a try belongs to the running one, if no other could own it."""
         if (own := _current.get()) is not None and own.emitter is self:
+            if own.has_finished and self._running:
+                self._drop(f"they come from a task or thread of the step {own.step!r}, which has finished")
             return own if self._running.get(own.step) is own else None
         if len(self._running) == 1 and not self._has_withdrawn:
             return next(iter(self._running.values()))
@@ -98,10 +102,18 @@ class Emitter:
             )
         return None
 
+    def resume(self) -> None:
+        """The caller has read a saved cursor."""
+        with self._lock:
+            if (own := _current.get()) and self._running.get(own.step) is own and not own.has_resumed:
+                own.has_resumed = True
+                self._add(PartKind.RESUME, own.step)
+
     def finish(self, step: str | None) -> None:
         """The function of a step has returned."""
         with self._lock:
-            self._running.pop(step, None)
+            if (ended := self._running.pop(step, None)) is not None:
+                ended.has_finished = True
             self._add(PartKind.FINISH, step)
 
     def withdraw(self, step: str | None, *, even_finished: bool = False) -> None:

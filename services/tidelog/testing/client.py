@@ -16,6 +16,7 @@ from typing import Any
 from tidelog.client.sending.exchange import Request
 from tidelog.log.port import NewRecord
 from tidelog.testing.engine import VirtualEngine
+from tidelog.testing.failures import HarnessError
 from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
 from tidelog_events.identity import (
     ClientId,
@@ -49,6 +50,7 @@ from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 
 _MAX_IDLE_POLLS = 1_000
+_DAY = 86_400.0
 
 PassTime = Callable[[Callable[[], bool], float], Awaitable[None]]
 """Lets virtual time pass until a condition holds, for at most a number of seconds."""
@@ -157,10 +159,14 @@ class VirtualReadModel:
         if self._news(place) is None and current_attempt.get() is not None:
             await asyncio.sleep(timeout)
         elif self._news(place) is None:
-            # A follower never gives up, so after a while, wait as for a job without a timeout.
             self._followed[place] += 1
-            seconds = timeout if self._followed[place] < _MAX_IDLE_POLLS else inf
-            await self._pass_time(lambda: self._news(place) is not None, seconds)
+            is_last = self._followed[place] >= _MAX_IDLE_POLLS  # a follower itself never gives up
+            await self._pass_time(lambda: self._news(place) is not None, _DAY if is_last else timeout)
+            if is_last and self._news(place) is None:
+                raise HarnessError(
+                    f"{place.job_id} has not changed in a day of virtual time. Before you follow it, send "
+                    "the signal that it waits for, or call `advance`."
+                )
         return self._news(place)
 
     def _news(self, place: FollowerPlace) -> JobNews | None:

@@ -1,6 +1,6 @@
 """`Client.follow`: the status and the values of a job while it runs (docs/contract/following.md).
 
-A follower with a cursor also reads from the first row, because earlier rows decide what a later one
+A follower with a cursor also reads an outline of the earlier rows, because they decide what a later one
 withdraws. It reads a page only when its caller asks for more, so nothing piles up for a slow reader.
 """
 
@@ -57,7 +57,7 @@ class FollowMethods(ClientBase):
             handler: the job's handler, whose `emits` is the type of the values. Without it, they are JSON.
             after: the `cursor` of the last update that the reader has, such as a browser's `Last-Event-ID`.
             keep_alive: repeat the `JobStatus` after this many seconds without an update.
-            timeout: how many seconds to wait for the job to appear, and for Postgres during an outage.
+            timeout: how many seconds to wait for the job to appear, and for Postgres in a later outage.
 
         Raises:
             InvalidCursor: at the call if `after` is malformed, and in the loop if it is not this job's.
@@ -82,7 +82,7 @@ class _Follower:
         self, client: ClientBase, job_id: JobId, handler: Any, after: FollowCursor | None, timeout: float
     ) -> None:
         self._client, self._job_id, self._handler, self._timeout = client, job_id, handler, timeout
-        self._after = after
+        self._after, self._emits = after, None if handler is None else handler.emits
         self._cursor = FollowCursor(-1, 0)
         self._shown = ShownSteps()
         self._read_at = time.monotonic()
@@ -110,7 +110,7 @@ class _Follower:
                 if has_ended and (update := self._last_withdrawal(job)) is not None:
                     yield update
                 state = JobState.LEASED if is_behind else job.state
-                status = state, job.attempt, job.progress, self._shown.has_dropped or job.has_unwritten
+                status = state, job.attempt, job.progress, self._has_dropped(job)
                 if status != told or self._client.reads.seconds() >= told_at + keep_alive:
                     told, told_at = status, self._client.reads.seconds()
                     yield JobStatus(*status, str(self._cursor))
@@ -122,7 +122,7 @@ class _Follower:
         job_id, reads = self._job_id, self._client.reads
         # Without catching up, a job that this client has just requeued would still look ended.
         left = await reads.catch_up(self._client._partition_of(job_id), self._timeout)  # noqa: SLF001
-        news = await (await reads.model()).news(FollowerPlace(job_id), timeout=left)
+        news = await (await reads.model()).news(self._place(None), timeout=left)
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
         if self._handler is not None and (wanted := self._handler.wire_name) != job.wire_name:
@@ -133,7 +133,7 @@ class _Follower:
     async def _next_news(self, job: FollowedJob, last: JobNews, seconds: float) -> JobNews:
         """Wait for news. After `seconds` or earlier, return the same job without parts."""
         # No row has the sequence -1, so a follower with further pages gets an answer at once.
-        place = FollowerPlace(self._job_id, -1 if last.has_more else job.sequence, *self._cursor[:2])
+        place = self._place(-1 if last.has_more else job.sequence)
         news, model = None, await self._client.reads.model()
         try:
             news = await model.news(place, timeout=max(0.001, min(seconds, _CHECK_SECONDS)))
@@ -142,6 +142,13 @@ class _Follower:
             if time.monotonic() - self._read_at >= self._timeout:
                 raise
         return news or JobNews(job, [], last.has_more)
+
+    def _has_dropped(self, job: FollowedJob) -> bool:
+        is_empty = job.state is JobState.SUCCEEDED and self._shown.lacks_success(emits=bool(self._emits))
+        return is_empty or self._shown.has_dropped or job.has_unwritten
+
+    def _place(self, sequence: int | None) -> FollowerPlace:
+        return FollowerPlace(self._job_id, sequence, *self._cursor[:2], *(self._after or (-1, 0))[:2])
 
     def _move_to(self, cursor: FollowCursor) -> None:
         self._cursor = cursor
@@ -168,8 +175,8 @@ class _Follower:
         if (envelope := Envelope.parse(text)) is not None:
             place = Place("emitted", queue_of(self._job_id), job.wire_name)
             text = (await self._client.codec.key_of(envelope)).decrypt(envelope, place)
-        emits = None if self._handler is None else self._handler.emits
+        hint = Any if self._emits is None else self._emits.hint
         try:
-            return list(value_type(GenericAlias(list, Any if emits is None else emits.hint)).decode(text))
+            return list(value_type(GenericAlias(list, hint)).decode(text))
         except UnfitValue as error:
             raise ValueUnreadable(f"A value that {self._job_id} has emitted {error}") from None

@@ -97,6 +97,9 @@ class AttemptValues:
 
     async def close(self, outcome: Outcome | None) -> None:
         """Write the last rows. If that fails, say so in the outcome."""
+        if self._writer.is_closed:  # the worker has released the job, and the next attempt withdraws
+            self.emitter.close(keeps_values=True)
+            return
         if isinstance(outcome, Success):
             self.emitter.finish(None)
         self.emitter.close(keeps_values=isinstance(outcome, CancelledOutcome))
@@ -126,7 +129,8 @@ class AttemptValues:
                 last = self._parts
             if last is not None and self._parts - len(self.unsent) >= last:
                 return
-            if writer.is_refused and writer.rounds > rounds:
+            is_hopeless = writer.is_refused or began > writer.waits_since + _OUTAGE_SECONDS
+            if writer.is_closed or (is_hopeless and writer.rounds > rounds):
                 return
             await writer.hurry(self, min(end - time.monotonic(), _PAUSE_SECONDS))
 
@@ -149,7 +153,9 @@ class AttemptValues:
 
     def _warn(self, reason: str) -> None:
         job, text = self.run.grant, "Job %s (%s): values of ctx.emit are dropped, because %s."
-        logger.warning(text, job.job_id, escape(job.wire_name), escape(reason), extra=job_fields(job))
+        logger.warning(
+            text, job.job_id, escape(job.wire_name), escape(reason.rstrip(".")), extra=job_fields(job)
+        )
 
 
 class ValueWriter:
@@ -172,7 +178,7 @@ class ValueWriter:
         self._task: asyncio.Task[None] | None = None
         self._is_urgent, self._round_ended = asyncio.Event(), asyncio.Event()
         self.error: Exception | None = None
-        self.waits_since, self.rounds = inf, 0
+        self.waits_since, self.rounds, self.is_closed = inf, 0, False
 
     @property
     def is_refused(self) -> bool:
@@ -197,12 +203,13 @@ class ValueWriter:
 
     def close(self) -> None:
         """Stop writing. Thread-safe."""
+        self.is_closed = True
         if self._task is not None:
             self._to_loop(self._task.cancel)
 
     def _plan(self, values: AttemptValues) -> None:
         self._due[values] = None
-        if self._task is None or self._task.done():
+        if not self.is_closed and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._run(), context=Context())
 
     async def _run(self) -> None:
