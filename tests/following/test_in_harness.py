@@ -202,12 +202,20 @@ async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(sl
         ]
 
 
-def test_a_view_can_peek_at_a_sync_follower_and_close_it(app, slow):
+@pytest.mark.parametrize("method", ["close", "aclose"])
+def test_a_view_can_peek_at_a_sync_follower_and_close_it(app, slow, method):
     with SyncHarness(app) as h:
         updates = app.sync_client().follow(h.enqueue(slow.job()))
         assert next(updates).state == "Scheduled"
-        updates.close()
+        getattr(updates, method)()
         assert list(updates) == []
+
+
+def test_a_sync_follower_continues_after_a_loop_was_left(app, slow):
+    with SyncHarness(app) as h:
+        updates = h.follow(h.enqueue(slow.job()))
+        assert any(update.state == "Scheduled" for update in updates)
+        assert list(updates)[-1].state == "Succeeded"
 
 
 async def test_a_value_that_is_too_large_is_dropped_alone(app, caplog):

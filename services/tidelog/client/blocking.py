@@ -47,6 +47,22 @@ class Blocking:
                 raise
 
 
+class _BlockingGenerator(Blocking):
+    """An async generator as an iterator. Django's harness needs a `Blocking` to make it async again."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        end = object()
+        if (item := self._wait(anext(self._target, end), self._timeout)) is end:
+            raise StopIteration
+        return item
+
+    def close(self) -> None:
+        self._wait(self._target.aclose(), self._timeout)
+
+
 def _blocking(value: object, wait: Wait, timeout: float) -> Any:
     """The value in a form that needs no `await`: the result of a coroutine, or an object in a `Blocking`."""
     if inspect.isawaitable(value):
@@ -56,7 +72,7 @@ def _blocking(value: object, wait: Wait, timeout: float) -> Any:
             lambda *args, **options: call_and_wait(value, args, options, wait, timeout_of(options, timeout))
         )
     if inspect.isasyncgen(value):
-        return iter(Blocking(value, wait, timeout))
+        return _BlockingGenerator(value, wait, timeout)
     return Blocking(value, wait, timeout) if _is_async(type(value)) else value
 
 

@@ -164,6 +164,7 @@ class Transactions:
                 member = await batch.enqueue(ship.job(order.id))
             assert (await h.wait(batch.job_id)).output_value == "shipped tea"
             assert [job.job_id async for job in h.members(batch.job_id)] == [member]
+            assert [update.state async for update in h.follow(member)] == ["Succeeded"]
             assert (await h.client.jobs(member_of=batch.job_id).purge()).done == 1
 
 
