@@ -124,6 +124,11 @@ class ClientBase:
         return self._dispatcher.partition(queue_of(job_or_schedule_id))
 
 
+def partition_of_job(client: ClientBase, job_id: JobId) -> Partition:
+    """The partition that owns a job in the client's installation."""
+    return client._partition_of(job_id)  # noqa: SLF001
+
+
 def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] | None = None) -> ClientT:
     """A view of a client whose reads are guarded, even in a thread without the context of an attempt."""
     view = object.__new__(type(client))

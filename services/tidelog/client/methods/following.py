@@ -17,7 +17,7 @@ from typing import Any, Final
 from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCursor, JobPurged, WaitTimeout
 from tidelog.client.following import Emitted, FollowCursor, JobStatus, ShownSteps, Withdrawn
-from tidelog.client.methods.base import ClientBase
+from tidelog.client.methods.base import ClientBase, partition_of_job
 from tidelog.values.envelope import Envelope, Place
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.identity import JobId, queue_of
@@ -121,7 +121,7 @@ class _Follower:
     async def _first_news(self) -> tuple[FollowedJob, JobNews]:
         job_id, reads = self._job_id, self._client.reads
         # Without catching up, a job that this client has just requeued would still look ended.
-        left = await reads.catch_up(self._client._partition_of(job_id), self._timeout)  # noqa: SLF001
+        left = await reads.catch_up(partition_of_job(self._client, job_id), self._timeout)
         news = await (await reads.model()).news(self._place(None), timeout=left)
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)

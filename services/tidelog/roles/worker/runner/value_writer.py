@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from tidelog.client.client import Client
+from tidelog.client.methods.base import partition_of_job
 from tidelog.handler.emitting import Emitter
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
@@ -187,7 +188,7 @@ class ValueWriter:
 
     def open(self, run: HandlerRun, codec: AttemptCodec, emits: ValueType) -> AttemptValues:
         """Begin an attempt."""
-        partition = self._client._partition_of(run.grant.job_id)  # noqa: SLF001
+        partition = partition_of_job(self._client, run.grant.job_id)
         self._plan(values := AttemptValues(self, run, codec, emits, partition))
         return values
 
