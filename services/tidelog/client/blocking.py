@@ -37,18 +37,18 @@ class Blocking:
         return bool(self._wait(self._target.__aexit__(*raised), self._timeout))
 
     def __iter__(self) -> Iterator[Any]:
-        items, end = aiter(self._target), object()
-        while (item := self._wait(anext(items, end), self._timeout)) is not end:
+        items = _BlockingIterator(source := aiter(self._target), self._wait, self._timeout)
+        for item in items:
             try:
                 yield item
             except BaseException:  # the caller has left the loop
-                if inspect.isasyncgen(items):
-                    self._wait(items.aclose(), self._timeout)
+                if inspect.isasyncgen(source):
+                    items.close()
                 raise
 
 
-class _BlockingGenerator(Blocking):
-    """An async generator as an iterator. Django's harness needs a `Blocking` to make it async again."""
+class _BlockingIterator(Blocking):
+    """An async iterator without `await`. Django's harness needs a `Blocking` to make it async again."""
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -72,7 +72,7 @@ def _blocking(value: object, wait: Wait, timeout: float) -> Any:
             lambda *args, **options: call_and_wait(value, args, options, wait, timeout_of(options, timeout))
         )
     if inspect.isasyncgen(value):
-        return _BlockingGenerator(value, wait, timeout)
+        return _BlockingIterator(value, wait, timeout)
     return Blocking(value, wait, timeout) if _is_async(type(value)) else value
 
 
