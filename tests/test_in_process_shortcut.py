@@ -57,7 +57,9 @@ async def logged_commands(app):
     return Counter(orjson.loads(value)["type"] for record in records for value in values_in(record.value))
 
 
-@pytest.mark.parametrize(("settings", "logged"), [({}, (1, 0)), ({"shortcut": False}, (3, 5))])
+@pytest.mark.parametrize(
+    ("settings", "logged"), [({"shortcut": True}, (1, 0)), ({"shortcut": False}, (3, 5)), ({}, (3, 5))]
+)
 async def test_only_a_send_needs_the_log_and_the_worker_stays_visible(start, settings, logged):
     async with start(**settings) as (app, client, steps, ran):
         before = await logged_commands(app)
@@ -75,7 +77,10 @@ async def test_only_a_send_needs_the_log_and_the_worker_stays_visible(start, set
 
 async def test_no_enqueue_overtakes_the_log_even_without_notifications(start, postgres_dsn, monkeypatch):
     enqueue = """SELECT tidelog.enqueue('steps', '{"numbers": []}')"""
-    async with start() as (_, client, steps, ran), asyncpg.create_pool(postgres_dsn, min_size=1) as pool:
+    async with (
+        start(shortcut=True) as (_, client, steps, ran),
+        asyncpg.create_pool(postgres_dsn, min_size=1) as pool,
+    ):
         with monkeypatch.context() as patch:
             patch.setattr(Session, "_call", lambda *_: None)
             for number in (0, 2, 4):
@@ -90,7 +95,7 @@ async def test_no_enqueue_overtakes_the_log_even_without_notifications(start, po
 
 
 async def test_a_rate_limit_holds_back_the_worker_of_the_same_process(start):
-    async with start() as (_, client, steps, ran):
+    async with start(shortcut=True) as (_, client, steps, ran):
         await client.set_rate_limit("default", 1, per=3_600)
         await client.call(steps.job([0]))
         held = await client.enqueue(steps.job([1]))

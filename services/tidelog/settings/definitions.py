@@ -197,7 +197,7 @@ class Settings(BaseSettings):
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
     small_transactions: Switch = False
-    shortcut: Switch = True
+    shortcut: Switch = False
     history: History = History.DETAIL
     archive: Switch = False
     large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None
