@@ -16,6 +16,7 @@ from tidelog.cli.admin import initialise
 from tidelog.handler.chunks import Chunking
 from tidelog.roles.worker.driver.leases import Heartbeats
 from tidelog.roles.worker.metrics import WorkerMetrics
+from tidelog.roles.worker.runner.runner import Runner
 from tidelog_events.transitions import Succeeded
 
 
@@ -67,6 +68,24 @@ async def test_a_job_that_loses_its_lease_does_not_stop_the_call(installation, m
         assert (await installation.until(kept.job_id, Succeeded)).attempt == 1
 
 
+@pytest.fixture(params=["quick", "preempted"])
+async def worker_thread(request, monkeypatch):
+    """A preempted thread lets the handlers react to the stop of each job before it stops the next."""
+    loop, perform = asyncio.get_running_loop(), Runner.perform
+
+    async def react():
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    def perform_and_yield(runner, action):
+        perform(runner, action)
+        asyncio.run_coroutine_threadsafe(react(), loop).result(SECONDS)
+
+    if request.param == "preempted":
+        monkeypatch.setattr(Runner, "perform", perform_and_yield)
+
+
+@pytest.mark.usefixtures("worker_thread")
 @pytest.mark.parametrize("is_in_time", [True, False])
 async def test_a_stopping_worker_keeps_the_limit_and_releases_the_jobs_without_a_turn(
     installation, is_in_time

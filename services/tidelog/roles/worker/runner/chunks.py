@@ -122,13 +122,17 @@ class Chunks:
         self._turns: dict[AnyJobDefinition, _Turns] = defaultdict(_Turns)
         self._long_jobs: list[LeaseKey] = []
         self._size_after_timeout: dict[str, int] = {}
-        self._is_stopping = False
+        self._is_stopping = self._is_closed = False
 
     def stop_filling(self) -> None:
         """From now on, chunks wait only for their turns."""
         self._is_stopping = True
         for chunk in list(self._filling.values()):
             self._make_ready(chunk)
+
+    def close(self) -> None:
+        """All jobs are about to be stopped, one by one. No call may use a turn that this frees."""
+        self._is_closed = True
 
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
         """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
@@ -226,6 +230,8 @@ class Chunks:
                 self._continue(chunk)
 
     def _continue(self, chunk: _Chunk) -> None:
+        if self._is_closed and chunk.chunking.calls:
+            return
         for part in chunk.plan:
             if part is None:
                 delay = next(iter(chunk.members)).grant.retry.delay_after(1) / SECOND

@@ -181,6 +181,8 @@ class Runner:
             case Start(grant):
                 self.start(grant)
             case Stop(key, reason):
+                if reason is StopReason.SHUT_DOWN:  # the grace time is over
+                    self._calls.call_soon(self._chunks.close)
                 self.stop(key, reason)
             case StopUnstarted():
                 for key in list(self._runs):
