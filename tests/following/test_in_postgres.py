@@ -1,7 +1,9 @@
 """Emitted values in a real Postgres: their bounds, their deletion, rights and outages."""
 
 import asyncio
+import time
 from contextlib import suppress
+from functools import partial
 from uuid import uuid4
 
 import asyncpg
@@ -12,14 +14,14 @@ from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
 from tests.projections.test_attachments import role  # noqa: F401
 from tests.providers.proxy import Link, Proxy
 
-from tidelog import App, JobContext, Snooze, StrictContext
+from tidelog import App, Client, JobContext, Snooze, StrictContext
 from tidelog.admin.doctor.findings import CheckContext
 from tidelog.admin.doctor.queues import check_failures
 from tidelog.encryption import DataKeyErased, Encryption, Keys
 from tidelog.roles.projector import rebuild
 from tidelog.roles.worker.runner import value_writer
 from tidelog.util.clock import wall_clock
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable
 from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.inspection import inspect
@@ -198,6 +200,23 @@ async def test_a_silent_postgres_does_not_make_a_job_time_out(site, monkeypatch,
     assert [each.is_set() for each in signals] == [False]
     assert reader.shown == ({} if is_long else TALK)
     assert ("could not reach Postgres" in await warnings(site)) == is_long
+
+
+async def test_a_slow_follower_waits_for_postgres_for_its_whole_timeout(site):
+    job_id = await site.client.enqueue(talker(site.app).job())
+    await site.client.get(job_id)
+    async with Proxy.running(site.settings.postgres) as proxy:
+        connect = partial(Projection.connect, proxy.dsn, retry_seconds=0)
+        async with Client.open(site.log, site.topics, projection=connect) as client:
+            updates = client.follow(job_id, keep_alive=0.001, timeout=1)
+            first = await anext(updates)
+            await asyncio.sleep(1)  # the reader is busy for longer than the timeout
+            began = time.monotonic()
+            with pytest.raises(ProjectionUnavailable):  # noqa: PT012
+                while True:
+                    proxy.swallow = job_id.encode()
+                    assert await anext(updates) == first
+            assert time.monotonic() - began >= 1
 
 
 async def test_the_values_of_a_step_are_stored_before_its_record(site):

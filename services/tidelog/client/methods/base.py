@@ -18,7 +18,7 @@ from tidelog.client.sending.encoding import encoded_command
 from tidelog.client.sending.tracing import send_span
 from tidelog.explain.why import Timeline, Why
 from tidelog.values.codec import not_loaded
-from tidelog.values.errors import StoreUnavailable
+from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import Refuse, attempt_refusal, guarded, raise_error
 from tidelog_events.commands import Command, Enqueue, SignalJob, StepCommand, TriggerSchedule
 from tidelog_events.identity import JobId, Partition, ScheduleId, queue_of
@@ -150,3 +150,9 @@ def enqueueing_within(view: ClientT, around: Callable[[], Any]) -> ClientT:
     hooks = [around()(hook) for hook in view.enqueue_hooks]
     view.__dict__ = vars(view) | {"_dispatcher": dispatcher, "enqueue_hooks": hooks}
     return view
+
+
+def check_job_type(job_id: JobId, found: str, wanted: str) -> None:
+    """Refuse to read a job's values with the types of another handler."""
+    if found != wanted:
+        raise ValueUnreadable(f"{job_id} has the job type {found!r}, not {wanted!r}.")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCursor, JobPurged, WaitTimeout
 from tidelog.client.following import Emitted, FollowCursor, JobStatus, ShownSteps, Withdrawn
-from tidelog.client.methods.base import ClientBase, partition_of_job
+from tidelog.client.methods.base import ClientBase, check_job_type, partition_of_job
 from tidelog.values.envelope import Envelope, Place
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.identity import JobId, queue_of
@@ -85,14 +85,14 @@ class _Follower:
         self._after, self._emits = after, None if handler is None else handler.emits
         self._cursor = FollowCursor(-1, 0)
         self._shown = ShownSteps()
-        self._read_at = time.monotonic()
+        self._gives_up_at = inf
 
     async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
-        first, news = await self._first_news()
-        key, job = Envelope.of_payload(first.payload or b""), first._replace(payload=None)
-        first, told, told_at = job, None, self._client.reads.seconds()
+        job, news = await self._first_news()
+        key, enqueue_sequence = Envelope.of_payload(job.payload or b""), job.enqueue_sequence
+        told, told_at = None, self._client.reads.seconds()
         while True:
-            if news.job is None or (job := news.job).enqueue_sequence != first.enqueue_sequence:
+            if news.job is None or (job := news.job).enqueue_sequence != enqueue_sequence:
                 raise JobPurged(self._job_id)
             if key is not None and self._client.codec.cipher is not None:
                 with suppress(StoreUnavailable):
@@ -125,8 +125,8 @@ class _Follower:
         news = await (await reads.model()).news(self._place(None), timeout=left)
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
-        if self._handler is not None and (wanted := self._handler.wire_name) != job.wire_name:
-            raise ValueUnreadable(f"{job_id} has the job type {job.wire_name!r}, not {wanted!r}.")
+        if self._handler is not None:
+            check_job_type(job_id, job.wire_name, self._handler.wire_name)
         self._move_to(FollowCursor(job.enqueue_sequence, 0))
         return job, news
 
@@ -137,11 +137,12 @@ class _Follower:
         news, model = None, await self._client.reads.model()
         try:
             news = await model.news(place, timeout=max(0.001, min(seconds, _CHECK_SECONDS)))
-            self._read_at = time.monotonic()
+            self._gives_up_at = inf
         except ProjectionUnavailable:
-            if time.monotonic() - self._read_at >= self._timeout:
+            self._gives_up_at = min(self._gives_up_at, time.monotonic() + self._timeout)
+            if time.monotonic() >= self._gives_up_at:
                 raise
-        return news or JobNews(job, [], last.has_more)
+        return news or JobNews(job._replace(payload=None), [], last.has_more)
 
     def _has_dropped(self, job: FollowedJob) -> bool:
         is_empty = job.state is JobState.SUCCEEDED and self._shown.lacks_success(emits=bool(self._emits))

@@ -25,6 +25,7 @@ from tidelog.client.errors import (
     ProjectionBehind,
     WaitTimeout,
 )
+from tidelog.client.methods.base import check_job_type
 from tidelog.client.methods.enqueueing import EnqueueMethods
 from tidelog.client.sending.many import submit_one
 from tidelog.client.watching import EndWatch
@@ -232,8 +233,8 @@ class ResultMethods(EnqueueMethods):
                 ended = await self._result_of(watch, wire_name)
         except (ProjectionBehind, TimeoutError) as behind:  # the caller needs the job's id to ask again
             raise WaitTimeout(watch.job_id, watch.timeout, None) from behind
-        if wire_name not in (None, ended.wire_name):
-            raise ValueUnreadable(f"{ended.job_id} has the job type {ended.wire_name!r}, not {wire_name!r}.")
+        if wire_name is not None:
+            check_job_type(ended.job_id, ended.wire_name, wire_name)
         if ended.state is not JobState.SUCCEEDED:
             raise JobFailed(ended.job_id, ended.state, ended.terminal_cause)
         ended = await self._decrypted(ended, lambda row: row, otherwise=raise_error, deadline=watch.deadline)
