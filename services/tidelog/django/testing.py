@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from inspect import iscoroutinefunction, isroutine
 from typing import Any
@@ -40,8 +40,23 @@ class _Awaited:
             yield item
 
 
+class _AwaitedIterator(_Awaited):
+    """Fetches one item at a time, so that a test can act on the job that it follows."""
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self
+
+    async def __anext__(self) -> Any:
+        end = object()
+        if (item := await sync_to_async(lambda: next(iter(self._blocking), end))()) is end:
+            raise StopAsyncIteration
+        return item
+
+
 def _awaited(value: object) -> Any:
-    return _Awaited(value) if isinstance(value, Blocking) else value
+    if not isinstance(value, Blocking):
+        return value
+    return _AwaitedIterator(value) if isinstance(value, Iterator) else _Awaited(value)
 
 
 class DjangoHarness(SyncHarness):

@@ -167,6 +167,16 @@ class Transactions:
             assert [update.state async for update in h.follow(member)] == ["Succeeded"]
             assert (await h.client.jobs(member_of=batch.job_id).purge()).done == 1
 
+    async def test_an_async_test_acts_on_the_job_that_it_follows(self):
+        async with harness() as h:
+            updates = h.follow(job_id := await h.enqueue("mail", queue="unserved"))
+            async for update in updates:
+                assert update.state == "Scheduled"
+                break
+            await h.client.cancel(job_id)
+            assert (await anext(updates)).state == "Cancelled"
+            assert await anext(updates, None) is None
+
 
 class InTestCase(Transactions, TestCase):
     def test_an_enqueue_in_a_callback_of_the_commit(self):
