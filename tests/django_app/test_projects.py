@@ -55,6 +55,29 @@ def test_the_asyncapi_document_has_the_jobs_and_tasks_of_the_project(postgres_ds
     assert {"enqueue.ship", "enqueue.orders.tasks.waits"} <= commands["messages"].keys()
 
 
+def test_running_inside_a_project_leaves_its_logging_alone(postgres_dsn, tmp_path):
+    project = Project.shop(tmp_path, DATABASE=database(postgres_dsn))
+    project.write(
+        "inside.py",
+        """
+        import asyncio, logging
+        from orders.jobs import app
+        from tidelog import running
+
+        def filters():
+            return [list(handler.filters) for handler in logging.getLogger("django").handlers]
+
+        async def main():
+            before = filters()
+            async with running(app):
+                print("unchanged" if filters() == before else filters())
+
+        asyncio.run(main())
+        """,
+    )
+    assert "unchanged" in project.run("python manage.py shell -c 'import inside'")
+
+
 def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
     project.variables["SHOP_DRIVER"] = "psycopg2"

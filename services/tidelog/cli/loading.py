@@ -146,7 +146,9 @@ def _set_up_django(app: App | None) -> None:
         if not apps.ready:
             import_module("django").setup()
         if app is not None:
-            apps.get_app_config("tidelog").complete(app)
+            config = apps.get_app_config("tidelog")
+            config.complete(app)
+            config.print_records_once()
     except TidelogError:
         raise
     except Exception as error:

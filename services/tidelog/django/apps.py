@@ -44,6 +44,9 @@ class TidelogConfig(AppConfig):
         from tidelog.django.completion import complete
 
         complete(app)
+
+    def print_records_once(self) -> None:
+        """Adapt Django's console handler to the logging of Tidelog's own processes."""
         for handler in logging.getLogger("django").handlers:
             if handler.name == "console" and RequireDebugTrue in map(type, handler.filters):
                 handler.addFilter(_is_printed_nowhere_else)
