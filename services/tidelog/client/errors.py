@@ -273,7 +273,9 @@ def unexpected_reply(reply: Reply, what: str) -> TidelogError:
 class ReplyTimeout(TidelogError):
     """No engine replied in time. The command may have taken effect, or may still do so.
 
-    It is safe to repeat an enqueue with the same key and `command_id`: the job exists once.
+    It is safe to repeat an enqueue with the same key: the job exists once. With the same `command_id` too,
+    the repeat does not count as a `Duplicate`. If you gave no key, use the part of `job_id` after the queue
+    and its slash, or enqueue the same `NewJob` object again.
 
     Attributes:
         job_id: the job. None for a command about a queue or a schedule.

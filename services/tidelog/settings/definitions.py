@@ -112,6 +112,7 @@ class Settings(BaseSettings):
             transaction stays below 64 MB. By default, they first try to commit it as a whole.
         shortcut: whether the worker and the clients in the process of an engine pass it their commands in
             memory, which saves commits. It applies to `tidelog up` and `running`, with the log in Postgres.
+            A crash can then repeat work that had ended a moment before.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
         large_values: where values go that are too large for the log: `postgres`, an absolute path, or a URL
