@@ -192,6 +192,27 @@ async def test_a_try_that_resumes_behind_withdrawn_values_lacks_them(app, failin
     )
 
 
+@pytest.mark.parametrize("has_context", [True, False])
+@pytest.mark.parametrize(("failing_at", "shown"), [(0, [0, 1, 2]), (2, [2])])
+async def test_only_the_cursor_of_an_earlier_try_leaves_a_gap(app, failing_at, shown, has_context):
+    def loop(ctx):
+        while (number := ctx.cursor or 0) < 3:
+            ctx.emit(number)
+            if (number, ctx.attempt) == (failing_at, 1):
+                raise OSError
+            ctx.save_cursor(number + 1)
+
+    @app.job("import", emits=int)
+    async def import_orders(ctx: JobContext) -> None:
+        if has_context:
+            loop(ctx)
+        else:
+            await asyncio.get_running_loop().run_in_executor(None, loop, ctx)
+
+    reader = await read(app, import_orders)
+    assert (reader.shown[None], reader.status.dropped) == (shown, failing_at > 0)
+
+
 async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(slow):
     old = (earlier := App()).job("slow")(lambda: None)
     async with Harness(earlier) as h:

@@ -248,6 +248,23 @@ async def test_a_follower_does_not_download_the_values_before_its_cursor(site):
     assert proxy.downloaded < 20_000
 
 
+async def test_a_follower_continues_behind_several_pages_of_concurrent_steps(site):
+    async def speak(ctx):
+        for number in range(800):
+            ctx.emit(number)
+            await asyncio.sleep(0)
+
+    @site.app.job("duet", emits=int)
+    async def duet(ctx: StrictContext) -> None:
+        await ctx.gather(ctx.step("high", speak, ctx), ctx.step("low", speak, ctx))
+
+    async with site.worker():
+        await site.client.wait(job_id := await site.client.enqueue(duet.job()))
+    updates = [each async for each in site.client.follow(job_id)]
+    assert len(updates) > 1_400
+    assert [each async for each in site.client.follow(job_id, after=updates[-10].cursor)] == updates[-9:]
+
+
 async def test_a_write_whose_confirmation_is_lost_is_shown_once(site):
     async with Proxy.running(site.settings.postgres) as proxy:
         talk, proxy.swallow = talker(app_at(site, proxy.dsn)), b'["secret"]'

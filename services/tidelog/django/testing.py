@@ -52,6 +52,9 @@ class _AwaitedIterator(_Awaited):
             raise StopAsyncIteration
         return item
 
+    async def aclose(self) -> None:
+        await sync_to_async(self._blocking.close)()
+
 
 def _awaited(value: object) -> Any:
     if not isinstance(value, Blocking):

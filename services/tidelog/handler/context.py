@@ -505,8 +505,9 @@ class JobContext(Generic[StateT_co]):
     @property
     def cursor(self) -> Any:
         """What `save_cursor` saved last, in this attempt or an earlier one. None before that."""
-        if (value := self._steps.cursor.value) is not None and self._emitter is not None:
-            self._emitter.resume()
+        value = self._steps.cursor.value
+        if self._emitter is not None:
+            self._emitter.note_cursor(is_saved=value is not None)
         return value
 
     def save_cursor(self, value: object) -> None:

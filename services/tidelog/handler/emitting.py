@@ -29,7 +29,7 @@ class _Try:
     emitter: Emitter
     step: str | None
     has_emitted: bool = False
-    has_resumed: bool = False
+    has_read_cursor: bool = False
     has_finished: bool = False
 
 
@@ -93,21 +93,25 @@ class Emitter:
             if own.has_finished and self._running:
                 self._drop(f"they come from a task or thread of the step {own.step!r}, which has finished")
             return own if self._running.get(own.step) is own else None
-        if len(self._running) == 1 and not self._has_withdrawn:
-            return next(iter(self._running.values()))
-        if self._running:
+        if (own := self._only_try()) is None and self._running:
             self._drop(
                 "they come from a thread that could belong to several tries. Start the thread with "
                 "asyncio.to_thread, or within contextvars.copy_context().run"
             )
-        return None
+        return own
 
-    def resume(self) -> None:
-        """The caller has read a saved cursor."""
+    def note_cursor(self, *, is_saved: bool) -> None:
+        """The caller has read the cursor. A try resumes if its first read finds a saved one."""
         with self._lock:
-            if (own := _current.get()) and self._running.get(own.step) is own and not own.has_resumed:
-                own.has_resumed = True
-                self._add(PartKind.RESUME, own.step)
+            own = _current.get() or self._only_try()
+            if own and self._running.get(own.step) is own and not own.has_read_cursor:
+                own.has_read_cursor = True
+                if is_saved:
+                    self._add(PartKind.RESUME, own.step)
+
+    def _only_try(self) -> _Try | None:
+        is_certain = len(self._running) == 1 and not self._has_withdrawn
+        return next(iter(self._running.values())) if is_certain else None
 
     def finish(self, step: str | None) -> None:
         """The function of a step has returned."""

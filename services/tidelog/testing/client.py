@@ -165,7 +165,7 @@ class VirtualReadModel:
             if is_last and self._news(place) is None:
                 raise HarnessError(
                     f"{place.job_id} has not changed in a day of virtual time. Before you follow it, send "
-                    "the signal that it waits for, or call `advance`."
+                    "the signal that it waits for, or `advance` the time to the end of its wait."
                 )
         return self._news(place)
 

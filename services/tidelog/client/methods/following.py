@@ -57,7 +57,7 @@ class FollowMethods(ClientBase):
             handler: the job's handler, whose `emits` is the type of the values. Without it, they are JSON.
             after: the `cursor` of the last update that the reader has, such as a browser's `Last-Event-ID`.
             keep_alive: repeat the `JobStatus` after this many seconds without an update.
-            timeout: how many seconds to wait for the job to appear, and for Postgres in a later outage.
+            timeout: how many seconds to wait for the job to appear, and for Postgres to come back.
 
         Raises:
             InvalidCursor: at the call if `after` is malformed, and in the loop if it is not this job's.
@@ -142,7 +142,7 @@ class _Follower:
             self._gives_up_at = min(self._gives_up_at, time.monotonic() + self._timeout)
             if time.monotonic() >= self._gives_up_at:
                 raise
-        return news or JobNews(job._replace(payload=None), [], last.has_more)
+        return news or JobNews(job._replace(payload=None), [], last.has_more)  # frees the payload
 
     def _has_dropped(self, job: FollowedJob) -> bool:
         is_empty = job.state is JobState.SUCCEEDED and self._shown.lacks_success(emits=bool(self._emits))

@@ -175,6 +175,7 @@ class Transactions:
                 break
             await h.client.cancel(job_id)
             assert (await anext(updates)).state == "Cancelled"
+            await updates.aclose()
             assert await anext(updates, None) is None
 
 
