@@ -336,6 +336,11 @@ async def offer_overtakes_the_log(*_):
     return 0
 
 
+@_sabotage(local._LocalEntrance, "has_taken", {Invariant.SHORTCUT})  # noqa: SLF001
+def next_owner_skips_a_command_whose_commit_failed(_real, _entrance, record):
+    return "taken-by" in dict(record.headers)
+
+
 @_sabotage(local._LocalEntrance, "_copy_replies", {Invariant.SHORTCUT})  # noqa: SLF001
 def reply_comes_before_its_commit(real, *args):
     for mailbox, reply in real(*args):

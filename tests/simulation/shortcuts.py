@@ -1,14 +1,16 @@
 """Follows the commands that take the shortcut, which the log does not show.
 
 The ledger gets each of them just before the transaction that has decided it. So it owes the command exactly
-one reply, like a command in the log, and none if that transaction is never committed.
+one reply, like a command in the log, and none if that transaction is never committed. An engine may skip a
+command in the log only in return for one that it has committed from memory.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import contextmanager
 
+import orjson
 from tests.simulation.ledger import Invariant
 from tests.simulation.machine import replaced
 
@@ -31,15 +33,22 @@ class ShortcutWatch:
         self.committed = 0
         self._installation, self._ledger = installation, installation.ledger
         self._ends, self._deciding, self._transactions = {}, {}, {}
-        self._decided = defaultdict(list)
+        self._decided, self._skipped, self._skippable = defaultdict(list), defaultdict(list), Counter()
         self._records = set()
 
     def take(self, records):
         """The log has committed these records."""
-        _, commands = self._transactions.pop(id(records), (None, []))
+        _, commands, skipped = self._transactions.pop(id(records), (None, [], []))
         self.committed += len(commands)
         if commands:
             self._ledger.take(commands)
+        self._skippable.update(bytes(each.value) for each in commands)
+        for value in map(bytes, skipped):
+            self._skippable[value] -= 1
+            if self._skippable[value] < 0:
+                self._ledger.report(Invariant.SHORTCUT, f"{value} was skipped, but not decided")
+            if (command_id := orjson.loads(value).get("command_id")) in self._ledger.unanswered:
+                self._ledger.unanswered[command_id] -= 1
         self._records.update(record for record in records if record.headers)
 
     @contextmanager
@@ -58,6 +67,8 @@ class ShortcutWatch:
                 if term.positions.commands < self._ends[record.value]:
                     self._ledger.report(Invariant.SHORTCUT, f"{record.value} has overtaken the log")
                 self._deciding[pipeline] = (record._replace(value=each) for each in values_in(record.value))
+            elif pipeline.entrance is not None and pipeline.entrance.has_taken(record):
+                self._skipped[pipeline.batch] += values_in(record.value)
             await real_decide(processor, term, pipeline, intake, record, *others)
             self._deciding.pop(pipeline, None)
 
@@ -69,7 +80,7 @@ class ShortcutWatch:
 
         def records(batch, *arguments):
             found = real_records(batch, *arguments)
-            self._transactions[id(found)] = found, self._decided.pop(batch, [])
+            self._transactions[id(found)] = found, self._decided.pop(batch, []), self._skipped.pop(batch, [])
             return found
 
         def deliver(mailbox, copy):

@@ -582,6 +582,10 @@ class Entrance(ABC):
         """
 
     @abstractmethod
+    def has_taken(self, record: Record) -> bool:
+        """Whether `take` has yielded this record, which its sender has appended since the commit was slow."""
+
+    @abstractmethod
     def append(
         self, records: list[NewRecord], *, timeout: float, is_quiet: bool
     ) -> Coroutine[None, None, None]:

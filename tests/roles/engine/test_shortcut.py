@@ -7,9 +7,11 @@ import asyncio
 import orjson
 import pytest
 from tests.log.conformance.cluster import SECONDS, read_to_end
+from tests.one_process import until
 from tests.roles.engine.house import CLIENT_ID, House
 
 from tidelog.client.sending.inbox import Inbox
+from tidelog.core.changelog import positions_in
 from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown, RecordTooLarge, TopicPartition
 from tidelog.log.postgres.append import PostgresProducer, PostgresWriter
 from tidelog.log.postgres.reader import PostgresReader
@@ -160,10 +162,9 @@ async def test_commands_go_to_the_log_while_the_engine_is_busy(house, sender, mo
     assert await sender.replies_until("b") == ["a", "b"]
 
 
-@pytest.mark.parametrize("fails", [False, True])
-async def test_a_slow_commit_holds_no_sender_and_is_repeated_only_if_it_fails(
-    house, sender, monkeypatch, fails
-):
+@pytest.fixture
+async def slow_commit(sender, monkeypatch):
+    """The engine has decided the enqueue `a`, and commits it once this event is set."""
     has_begun, may_end = asyncio.Event(), asyncio.Event()
 
     async def delay(commit):
@@ -175,14 +176,34 @@ async def test_a_slow_commit_holds_no_sender_and_is_repeated_only_if_it_fails(
         return not await has_begun.wait()
 
     replace_next_commit(monkeypatch, delay)
-    monkeypatch.setattr("tidelog.log.shortcut.offers.wait_for_signal", lose_patience)
-    await sender.enqueue("a")
-    assert (await sender.inbox.read(timeout=0), await sender.logged()) == ([], [])
+    with monkeypatch.context() as patch:
+        patch.setattr("tidelog.log.shortcut.offers.wait_for_signal", lose_patience)
+        await sender.enqueue("a")
+    assert await sender.inbox.read(timeout=0) == []
+    return may_end
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_command_with_a_slow_commit_keeps_its_place_and_counts_once(
+    house, sender, slow_commit, fails
+):
+    await sender.enqueue("b")
     if fails:
         await fence(house)
-    may_end.set()
-    await sender.replies_until("a")
-    assert await sender.logged() == ["a"] * fails
+    slow_commit.set()
+    assert await sender.replies_until("b") == [None] * fails + ["a", "b"]
+    assert await house.reply_counts() == {"first": 1, "a": 1, "b": 1}
+
+
+async def test_the_next_owner_does_not_repeat_a_command_whose_commit_was_slow(house, sender, slow_commit):
+    async def has_passed_it():
+        return positions_in(await house.state()).commands == 1
+
+    slow_commit.set()
+    await until(has_passed_it)
+    await fence(house)
+    await sender.enqueue("b")
+    assert await sender.replies_until("b") == ["a", None, "b"]
 
 
 async def test_the_log_gets_what_is_large_spans_partitions_or_has_no_engine(cluster):

@@ -97,6 +97,9 @@ class _LocalEntrance(Entrance):
                     yield Record(topic, partition, offset, key, value, headers)
                 self._decided.append(offer)
 
+    def has_taken(self, record: Record) -> bool:
+        return self._offers.taken_header in record.headers
+
     def append(
         self, records: list[NewRecord], *, timeout: float, is_quiet: bool
     ) -> Coroutine[None, None, None]:

@@ -7,14 +7,14 @@ be lost with this process, and they may be decided twice.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from math import inf
 from typing import Final
 
 from tidelog.log.adapter import value_bytes, wait_for_signal
-from tidelog.log.port import LogError, LogUnavailable, NewRecord, OutcomeUnknown, Producer, TopicPartition
+from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown, Producer, TopicPartition
 from tidelog.util.threads import CallQueue
 
 MAX_BYTES: Final = 64 * 1024
@@ -49,9 +49,15 @@ class Offer:
 
 
 class Offers:
-    """The offers that wait for a partition, at most one of each sender. Threads share it without a lock."""
+    """The offers that wait for a partition, at most one of each sender. Threads share it without a lock.
+
+    Attributes:
+        taken_header: marks commands in the log that the engine has taken from here. It skips them.
+            If their commit fails, the next term decides them, before the sender's later commands.
+    """
 
     def __init__(self, wake_engine: Callable[[], object]) -> None:
+        self.taken_header = "taken-by", secrets.token_hex(8).encode()
         self._waiting: dict[Offer, bool] = {}
         self._wake_engine = wake_engine
 
@@ -77,7 +83,6 @@ class OfferingProducer(Producer):
         self._find = find
         self._calls = CallQueue(asyncio.get_running_loop())
         self._paused_until = -inf
-        self._overdue: asyncio.Task[None] | None = None
 
     async def append(self, records: Sequence[NewRecord], *, timeout: float, is_durable: bool = True) -> None:
         if is_durable or (offers := self._offers_for(records)) is None:
@@ -90,40 +95,26 @@ class OfferingProducer(Producer):
             is_withdrawn = offers.remove(offer)
         if not is_settled:
             self._paused_until = time.monotonic() + _PAUSE_SECONDS
-        if is_settled or is_withdrawn:
-            await self._append_unless_committed(offer, timeout)
-        else:  # a copy could get another result than the commands whose commit is merely slow
-            self._overdue = asyncio.create_task(self._follow(offer, timeout), name="tidelog overdue offer")
+        if offer.is_committed:
+            return
+        if not is_withdrawn:
+            records = [each._replace(headers=(*each.headers, offers.taken_header)) for each in records]
+        try:
+            await self._producer.append(records, timeout=timeout, is_durable=False)
+        except LogUnavailable as error:
+            if offer.is_taken:
+                raise OutcomeUnknown(f"The engine may have committed the commands. {error}") from error
+            raise
 
     def _offers_for(self, records: Sequence[NewRecord]) -> Offers | None:
         """An append to several partitions stays whole, since one may hold the parent of a job in another."""
-        if self._overdue is not None or time.monotonic() < self._paused_until:
+        if time.monotonic() < self._paused_until:
             return None
         places = {record[:2] for record in records}
         if len(places) != 1 or value_bytes(records) > MAX_BYTES:
             return None
         return self._find(TopicPartition(*places.pop()))
 
-    async def _append_unless_committed(self, offer: Offer, timeout: float) -> None:
-        if offer.is_committed:
-            return
-        try:
-            await self._producer.append(offer.records, timeout=timeout, is_durable=False)
-        except LogUnavailable as error:
-            if offer.is_taken:
-                raise OutcomeUnknown(f"The engine may have committed the commands. {error}") from error
-            raise
-
-    async def _follow(self, offer: Offer, timeout: float) -> None:
-        """Wait for a slow commit, which the engine's own timeout ends."""
-        await asyncio.sleep(0)  # an eager task must not end before it is stored
-        await offer.settled.wait()
-        with suppress(LogError):  # the sender repeats what gets no reply
-            await self._append_unless_committed(offer, timeout)
-        self._overdue = None
-
     async def close(self) -> None:
         self._paused_until = inf
-        if self._overdue is not None:
-            self._overdue.cancel()
         await self._producer.close()

@@ -340,9 +340,11 @@ class Processor:
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
     ) -> None:
         """Decide the message or the commands of a record. A large one takes several transactions."""
+        values, has_message = values_in(record.value), is_message(record)
         if record.headers:
             self._checked_clock.note_worker(record)
-        values, has_message = values_in(record.value), is_message(record)
+            if pipeline.entrance is not None and pipeline.entrance.has_taken(record):
+                values, pipeline.batch.has_changes = [], True  # or the next owner would decide it again
         is_from_clients = record.topic == self._commands.topic  # `links` has messages and forwarded commands
         is_in_commands = is_from_clients and record.offset < UNLOGGED_OFFSET
         decided = term.positions.decided if is_in_commands else 0
