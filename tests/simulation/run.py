@@ -67,6 +67,7 @@ class Result:
     from_copies: int
     prefetched: int
     unlogged: int
+    skipped: int
     occurred: dict[str, list[str]]
 
 
@@ -153,6 +154,7 @@ class _Run(logging.Handler):
                 "from_copies": self._from_copies,
                 "prefetched": ledger.prefetched.by_queue.total(),
                 "unlogged": self._shortcuts.committed,
+                "skipped": self._shortcuts.skipped,
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
 

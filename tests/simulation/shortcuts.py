@@ -27,10 +27,11 @@ class ShortcutWatch:
 
     Attributes:
         committed: how many commands have taken the shortcut into a committed transaction.
+        skipped: how many of them were also appended to the log, and skipped there.
     """
 
     def __init__(self, installation):
-        self.committed = 0
+        self.committed = self.skipped = 0
         self._installation, self._ledger = installation, installation.ledger
         self._ends, self._deciding, self._transactions = {}, {}, {}
         self._decided, self._skipped, self._skippable = defaultdict(list), defaultdict(list), Counter()
@@ -40,6 +41,7 @@ class ShortcutWatch:
         """The log has committed these records."""
         _, commands, skipped = self._transactions.pop(id(records), (None, [], []))
         self.committed += len(commands)
+        self.skipped += len(skipped)
         if commands:
             self._ledger.take(commands)
         self._skippable.update(bytes(each.value) for each in commands)

@@ -147,6 +147,16 @@ def test_a_defect_stays_fixed(call, path):
     assert call(simulate, plan).violation is None, command_for(plan)
 
 
+def test_commands_whose_commit_is_slow_are_answered_once(call):
+    steps = []
+    for number in range(12):
+        at = 5.0 * (number + 1)
+        steps += [Action(at, "strict_job", number), Injection(at, Fault.LOG_SLOW, "engine-0", 1.0, number)]
+    results = [call(simulate, Plan(seed, Setup(shortcut=True), steps)) for seed in range(6)]
+    assert [result.violation for result in results] == [None] * 6
+    assert sum(result.skipped for result in results) > 0
+
+
 def test_a_failing_run_is_shrunk_and_its_command_repeats_it(call):
     name = "projector_drops_an_event"
     # With any seed, a family has a job that succeeds in a retry, which is the event that gets dropped.

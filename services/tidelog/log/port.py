@@ -583,7 +583,7 @@ class Entrance(ABC):
 
     @abstractmethod
     def has_taken(self, record: Record) -> bool:
-        """Whether `take` has yielded this record, which its sender has appended since the commit was slow."""
+        """Whether `take` has yielded this record, which its sender has appended during a slow commit."""
 
     @abstractmethod
     def append(
