@@ -6,9 +6,8 @@ end of every upgrade. Nothing runs unless the version rises, so a start on a cur
 an older release never puts its functions over newer ones.
 
 Readers and projectors of the previous release keep running during an upgrade. So a migration must not drop
-or rename anything, and a new column must be nullable or have a default. Any other change needs a
-`tidelog rebuild`. What users have attached to something that a migration replaces is kept, or the upgrade is
-rolled back: see `attachments.py`.
+or rename anything, and a new column must be nullable or have a default. What users have attached to something
+that a migration replaces is kept, or the upgrade is rolled back: see `attachments.py`.
 
 Workers of 0.2.0 refuse a log whose highest `version` is above theirs. So the log's later migrations get no
 row of their own: the number of the newest is in the column `extended_to`.
