@@ -154,6 +154,21 @@ async def test_late_rows_are_swept_and_early_ones_stay_until_the_log_proves_them
     assert await rows(site) == own
 
 
+@pytest.mark.parametrize(("data_key", "more"), [(None, ()), ("ann", ("data_keys", "erasures"))])
+async def test_a_follower_needs_only_the_rights_that_the_contract_lists(role, site, data_key, more):
+    await site.sql(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
+    for table in ("job_values", "jobs", "job_tags", "projection_position", *more):
+        await site.sql(f"GRANT SELECT ON tidelog.{table} TO {role}")
+    encryption = Encryption(Keys({"k": b"k" * 32}, current="k"))
+    talk = talker(app_at(site, site.settings.postgres, encryption=encryption))
+    async with site.worker(), site.app.client() as owner:
+        job_id = await owner.enqueue(talk.job(), data_key=data_key)
+        limited = app_at(site, as_role(site.settings.postgres, role), encryption=encryption)
+        async with limited.client() as client:
+            await client.enqueue(talk.job())  # so that the follower has to catch up
+            assert (await Reader().follow(client, job_id)).shown == TALK
+
+
 async def test_a_job_succeeds_without_the_right_to_write_and_everybody_is_told(role, site, caplog):
     await site.sql(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
     talk, client = talker(app_at(site, as_role(site.settings.postgres, role))), site.client

@@ -63,7 +63,8 @@ class FollowMethods(ClientBase):
             InvalidCursor: at the call if `after` is malformed, and in the loop if it is not this job's.
             WaitTimeout: the job has not appeared in time.
             JobPurged: the job was purged after the reader had begun.
-            ValueUnreadable: the job's data key was erased, or a value cannot be decrypted or converted.
+            ValueUnreadable: a value cannot be decrypted or converted. After an erasure it is `DataKeyErased`.
+            ProjectionUnavailable: Postgres is away at the start, or later for longer than `timeout`.
         """
         known, timeout = check_job_id(job_id), in_seconds(timeout)
         deadline_after(timeout)  # refuses a wrong timeout
