@@ -213,6 +213,23 @@ async def test_only_the_cursor_of_an_earlier_try_leaves_a_gap(app, failing_at, s
     assert (reader.shown[None], reader.status.dropped) == (shown, failing_at > 0)
 
 
+@pytest.mark.parametrize(("failing_at", "shown"), [(None, [0, 1, 2]), (0, [0, 1, 2]), (2, [2])])
+async def test_a_cursor_that_is_passed_to_a_step_leaves_a_gap_too(app, failing_at, shown):
+    async def loop(ctx: StrictContext, start: int) -> None:
+        for number in range(start, 3):
+            ctx.emit(number)
+            if (number, ctx.attempt) == (failing_at, 1):
+                raise OSError
+            ctx.save_cursor(number + 1)
+
+    @app.job("import", emits=int)
+    async def import_orders(ctx: StrictContext) -> None:
+        await ctx.step("loop", loop, ctx, ctx.cursor or 0)
+
+    reader = await read(app, import_orders)
+    assert (reader.shown["loop"], reader.status.dropped) == (shown, failing_at == 2)
+
+
 async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(slow):
     old = (earlier := App()).job("slow")(lambda: None)
     async with Harness(earlier) as h:

@@ -14,7 +14,7 @@ from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
 from tests.projections.test_attachments import role  # noqa: F401
 from tests.providers.proxy import Link, Proxy
 
-from tidelog import App, Client, JobContext, Snooze, StrictContext
+from tidelog import App, Client, JobContext, JobPurged, Snooze, StrictContext, WaitTimeout
 from tidelog.admin.doctor.findings import CheckContext
 from tidelog.admin.doctor.queues import check_failures
 from tidelog.encryption import DataKeyErased, Encryption, Keys
@@ -232,6 +232,34 @@ async def test_a_slow_follower_waits_for_postgres_for_its_whole_timeout(site):
                     proxy.swallow = job_id.encode()
                     assert await anext(updates) == first
             assert time.monotonic() - began >= 1
+
+
+async def test_a_follower_continues_after_each_short_outage(site):
+    job_id = await site.client.enqueue(talker(site.app).job())
+    await site.client.get(job_id)
+    async with Proxy.running(site.settings.postgres) as proxy:
+        connect = partial(Projection.connect, proxy.dsn, retry_seconds=0)
+        async with Client.open(site.log, site.topics, projection=connect) as client:
+            updates = client.follow(job_id, keep_alive=0.001, timeout=1)
+            first, began = await anext(updates), time.monotonic()
+            while time.monotonic() < began + 2:  # the outages span more than the timeout
+                proxy.swallow = job_id.encode()
+                assert await anext(updates) == first
+                assert await anext(updates) == first
+
+
+async def test_a_follower_ends_if_its_job_is_unknown_or_purged(site):
+    client = site.client
+    with pytest.raises(WaitTimeout):
+        await anext(client.follow("default/unknown", timeout=0.2))
+    updates = client.follow(job_id := await client.enqueue(talker(site.app).job()))
+    first = await anext(updates)
+    await client.cancel(job_id)
+    await client.purge(job_id)
+    assert await client.get(job_id) is None
+    for follower in (updates, client.follow(job_id, after=first.cursor, timeout=0.2)):
+        with pytest.raises(JobPurged):
+            await anext(follower)
 
 
 async def test_the_values_of_a_step_are_stored_before_its_record(site):

@@ -57,13 +57,16 @@ class Emitter:
         self._running: dict[str | None, _Try] = {}
         self._untaken: list[Emission] = []
         self._bytes = 0
-        self._has_dropped = self._has_withdrawn = False
+        self._has_dropped = self._has_withdrawn = self._next_try_resumes = False
 
     def begin(self, step: str | None) -> None:
         """Begin a try in the caller's context, which its tasks and most of its threads inherit."""
         with self._lock:
             self.withdraw(step)
             self._running[step] = begun = _Try(self, step)
+            if self._next_try_resumes:
+                self._next_try_resumes = False
+                self._add(PartKind.RESUME, step)
         _current.set(begun)
 
     def emit(self, value: object) -> None:
@@ -101,10 +104,14 @@ class Emitter:
         return own
 
     def note_cursor(self, *, is_saved: bool) -> None:
-        """The caller has read the cursor. A try resumes if its first read finds a saved one."""
+        """The caller has read the cursor. A try resumes if its first read finds a saved one.
+
+        A read outside of all tries counts for the next one, which may get the cursor as an argument.
+        """
         with self._lock:
-            own = _current.get() or self._only_try()
-            if own and self._running.get(own.step) is own and not own.has_read_cursor:
+            if (own := _current.get() or self._only_try()) is None:
+                self._next_try_resumes = is_saved
+            elif self._running.get(own.step) is own and not own.has_read_cursor:
                 own.has_read_cursor = True
                 if is_saved:
                     self._add(PartKind.RESUME, own.step)
