@@ -222,12 +222,17 @@ async def test_a_cursor_that_is_passed_to_a_step_leaves_a_gap_too(app, failing_a
                 raise OSError
             ctx.save_cursor(number + 1)
 
+    async def other(ctx: StrictContext) -> None:
+        ctx.emit(9)
+        if ctx.attempt == 1:
+            raise OSError
+
     @app.job("import", emits=int)
     async def import_orders(ctx: StrictContext) -> None:
-        await ctx.step("loop", loop, ctx, ctx.cursor or 0)
+        await ctx.gather(ctx.step("other", other, ctx), ctx.step("loop", loop, ctx, ctx.cursor or 0))
 
     reader = await read(app, import_orders)
-    assert (reader.shown["loop"], reader.status.dropped) == (shown, failing_at == 2)
+    assert (reader.shown, reader.status.dropped) == ({"other": [9], "loop": shown}, failing_at == 2)
 
 
 async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(slow):

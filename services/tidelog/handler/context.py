@@ -519,6 +519,8 @@ class JobContext(Generic[StateT_co]):
         Raises:
             ValueError: the value is not plain JSON or has more than 8 KiB, or this is within a step.
         """
+        if self._emitter is not None:  # a step may have got the old cursor as an argument
+            self._emitter.note_cursor(is_saved=self._steps.cursor.value is not None)
         self._steps.save_cursor(value)
 
     async def sleep(self, name: str, duration: float | timedelta | datetime) -> None:

@@ -29,7 +29,7 @@ class _Try:
     emitter: Emitter
     step: str | None
     has_emitted: bool = False
-    has_read_cursor: bool = False
+    has_used_cursor: bool = False
     has_finished: bool = False
 
 
@@ -57,16 +57,13 @@ class Emitter:
         self._running: dict[str | None, _Try] = {}
         self._untaken: list[Emission] = []
         self._bytes = 0
-        self._has_dropped = self._has_withdrawn = self._next_try_resumes = False
+        self._has_dropped = self._has_withdrawn = False
 
     def begin(self, step: str | None) -> None:
         """Begin a try in the caller's context, which its tasks and most of its threads inherit."""
         with self._lock:
             self.withdraw(step)
             self._running[step] = begun = _Try(self, step)
-            if self._next_try_resumes:
-                self._next_try_resumes = False
-                self._add(PartKind.RESUME, step)
         _current.set(begun)
 
     def emit(self, value: object) -> None:
@@ -104,15 +101,11 @@ class Emitter:
         return own
 
     def note_cursor(self, *, is_saved: bool) -> None:
-        """The caller has read the cursor. A try resumes if its first read finds a saved one.
-
-        A read outside of all tries counts for the next one, which may get the cursor as an argument.
-        """
+        """The caller reads or replaces the cursor. A try resumes if its first use finds a saved one."""
         with self._lock:
-            if (own := _current.get() or self._only_try()) is None:
-                self._next_try_resumes = is_saved
-            elif self._running.get(own.step) is own and not own.has_read_cursor:
-                own.has_read_cursor = True
+            own = _current.get() or self._only_try()
+            if own and self._running.get(own.step) is own and not own.has_used_cursor:
+                own.has_used_cursor = True
                 if is_saved:
                     self._add(PartKind.RESUME, own.step)
 
