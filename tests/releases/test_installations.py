@@ -12,7 +12,7 @@ import asyncpg
 import pytest
 from rocksdict import Options, Rdict
 from tests.cli.running import Installation, wait_until
-from tests.releases import library, sagas, studio, travel, vault
+from tests.releases import depot, library, newsroom, sagas, studio, travel, vault
 from tests.releases.checkout import ROOT
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations
 
@@ -435,3 +435,50 @@ def test_cold_jobs_and_failed_jobs_of_chunks_finish_from_the_stores_of_either_en
     assert {key for key, job in ended.items() if job.attempt == 2} >= library.RETRIED.keys()
     assert lines(installation.folder / "steps.txt") == {f"library/{key}:index": 1 for key in unfinished}
     assert [b"!" in store for store in open_stores()] == [True] * 12
+
+
+@pytest.mark.parametrize("release", RELEASES[8:], ids=str)
+def test_stored_values_withdrawals_and_jobs_of_the_shortcut_continue(release, installation, postgres_dsn):
+    stored = release.json("installation.json")
+    [unlogged] = [
+        job_id for job_id, job in stored["jobs"].items() if job["queue"] == "newsroom" and not job["attempt"]
+    ]
+    whole = {"headline": ["headline by Zoë"], "body": ["body by Zoë"]}
+
+    async def read_all(client, followed):
+        return {
+            key: (await newsroom.read(client, f"newsroom/{key}", shown, after=cursor))[0]
+            for key, (shown, cursor) in followed.items()
+        }
+
+    async def finish():
+        async with App(
+            Settings(postgres=postgres_dsn), encryption=newsroom.app.encryption
+        ).client() as client:
+            before = (await newsroom.read(client, "newsroom/retries"))[0]
+            for job_id in ("newsroom/retries", unlogged):
+                await client.reschedule(job_id, timeout=60)
+            await client.requeue("newsroom/gives-up")
+            for job_id in (unlogged, *(f"newsroom/{key}" for key in newsroom.TROUBLES)):
+                assert (await client.wait(job_id, 60)).state == "Succeeded"
+            from_the_start = await read_all(client, dict.fromkeys(newsroom.TROUBLES, ((), None)))
+            return before, from_the_start, await read_all(client, stored["followed"])
+
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    installation = installation.having(shortcut="on")
+    assert installation.run("init").exit_code == 0
+    commands = repr(asyncio.run(depot.read(postgres_dsn, Settings().topics.commands)))
+    assert ("newsroom/none" in commands, unlogged in commands) == (True, release.version != "0.9.0")
+    with installation.start("up", "tests.releases.newsroom:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        before, from_the_start, from_the_cursors = asyncio.run(finish())
+        process.stop()
+
+    assert before == whole | {"body": []}
+    assert stored["followed"]["hangs"][0]["body"] == ["draft"]
+    assert from_the_start == from_the_cursors == dict.fromkeys(newsroom.TROUBLES, whole)
+    remaining = [f"newsroom/{key}:body" for key in ("retries", "gives-up", "hangs")]
+    assert lines(installation.folder / "steps.txt") == Counter(
+        [*remaining, f"{unlogged}:headline", f"{unlogged}:body"]
+    )

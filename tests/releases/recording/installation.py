@@ -291,6 +291,35 @@ async def use_what_came_with_0_8_0():
             await enqueue(library.BACKLOG)
 
 
+async def use_what_came_with_0_9_0():
+    """Emitted and withdrawn values, from a process whose commands take the shortcut and are not in the log.
+
+    Returns what a follower of each job has read, and its cursor.
+    """
+    from tests.releases import newsroom
+
+    async def read_all():
+        return {key: await newsroom.read(client, f"newsroom/{key}") for key in newsroom.TROUBLES}
+
+    async def have_emitted():
+        bodies = [shown.get("body") for shown, _ in (await read_all()).values()]
+        return bodies == [["body by Zoë"], [], [], ["draft"]]
+
+    arguments = ("up", "tests.releases.newsroom:app", "--no-monitor", "--lease-seconds", "30")
+    with running(*arguments, TIDELOG_SHORTCUT="on") as process:
+        async with newsroom.app.client() as client:
+            await client.call(newsroom.commission.job(), key="commission", timeout=SECONDS)
+            for key in newsroom.TROUBLES:
+                await client.enqueue(newsroom.report.job(key), key=key, data_key="user-hal")
+            await until(have_emitted)
+            await until_jobs_wait(client, "newsroom/retries")
+            for key in ("none", "gives-up"):
+                await client.wait(f"newsroom/{key}", SECONDS)
+            followed = await read_all()
+        process.kill()
+    return followed
+
+
 async def until_both_engines_have_all_partitions(dsn):
     """Each engine owns half of the partitions, and has copies of the others."""
 
@@ -371,6 +400,7 @@ async def build(dsn):
     has_undos = hasattr(tidelog, "CancelJob")
     if has_undos:
         await lose_the_end_of_the_log(dsn)
+    followed = {"followed": await use_what_came_with_0_9_0()} if hasattr(tidelog, "Emitted") else {}
     quarantine = [] if IS_FIRST_RELEASE else ["--quarantine-after", "0"]
     with ExitStack() as roles:
         roles.enter_context(running("projector"))
@@ -419,6 +449,7 @@ async def build(dsn):
             **{name: json.loads(run(name, "--json"))[name] for name in ("queues", "schedules", "observers")},
             "undecided": ["orders/sent"],
             "observed": sorted(Path("events.txt").read_text(encoding="utf-8").split()),  # noqa: ASYNC240
+            **followed,
         }
     postgres = await asyncpg.connect(dsn)
     if IS_FIRST_RELEASE:
