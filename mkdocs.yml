@@ -192,4 +192,4 @@ nav:
       - adr/0015-the-projector-waits.md
       - adr/0016-standbys-keep-copies.md
       - adr/0017-large-decisions-are-cut.md
-      - adr/0018-a-shortcut-within-one-process.md
+      - adr/0019-every-command-goes-through-the-log.md

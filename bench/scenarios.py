@@ -46,7 +46,7 @@ QUIET_STAYS = Figure("disk that stays, one by one", "B/job")
 IDLE = Figure("idle", "% of a core")
 IDLE_REQUESTS = Figure("idle: requests to Kafka", "1/s")
 
-STEPS_ONLY: Final = ("tidelog-inside", "tidelog-shortcut", "restate", "dbos", "absurd")
+STEPS_ONLY: Final = ("tidelog-inside", "restate", "dbos", "absurd")
 """The tools that are only in the scenarios `steps`, `wide` and `long`."""
 
 _AT_ONCE: Final = 10_000

@@ -101,12 +101,11 @@ async def _tidelog(setup: Setup, database: Any) -> AsyncIterator[Calls]:
 
 
 @asynccontextmanager
-async def _tidelog_inside(setup: Setup, _database: Any, shortcut: str = "off") -> AsyncIterator[Calls]:
+async def _tidelog_inside(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
     """With all roles in the caller's process, as in DBOS."""
     os.environ.update(
         TIDELOG_LOG=setup.postgres, TIDELOG_POSTGRES=setup.postgres, TIDELOG_STORE=f"{setup.folder}/store"
     )
-    os.environ["TIDELOG_SHORTCUT"] = shortcut
     async with tidelog.running(app, concurrency=setup.slots) as client:
         yield _calls_of(client)
 
@@ -190,7 +189,6 @@ WORKFLOW_TOOLS: Final[Mapping[str, Callable[[Setup, Any], AbstractAsyncContextMa
     "tidelog": _tidelog,
     "tidelog-kafka": _tidelog,
     "tidelog-inside": _tidelog_inside,
-    "tidelog-shortcut": partial(_tidelog_inside, shortcut="on"),
     "restate": _restate,
     "dbos": _dbos,
     "absurd": _absurd,

@@ -1,6 +1,7 @@
 """Upgrades a running installation from each release to this tree, as docs/runbooks/upgrading.md describes.
 
 It then upgrades another one in the reverse order, as happens when an application gets the release first.
+On Postgres, it also replaces a `tidelog up` of 0.9.0 whose commands take that release's shortcut.
 Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
 """
 
@@ -24,6 +25,7 @@ from uuid import uuid4
 import asyncpg
 from tests.providers.kafka import running_kafka
 from tests.providers.postgres import create_database, drop_database, running_postgres
+from tests.releases import depot
 from tests.releases.checkout import ROOT, install
 from tests.releases.stored import RELEASES, Release
 
@@ -33,7 +35,7 @@ SECONDS = 180
 ROUNDS = 8
 """How many rounds of jobs each application must complete after each step."""
 APP = "tests.releases.strict_shop:app"
-ORDERS = ("right", "reverse")
+ORDERS = ("right", "reverse", "shortcut")
 ROLES = {
     "projector": ["tidelog", "projector"],
     "engine": ["tidelog", "engine"],
@@ -41,6 +43,7 @@ ROLES = {
     "observer": ["tidelog", "observe", APP],
     "client": ["tests.releases.traffic", "{name}"],
     "producer": ["tests.releases.traffic", "{name}", "--enqueue-only"],
+    "up": ["tidelog", "up", APP, "--no-monitor"],
 }
 
 
@@ -177,9 +180,9 @@ def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizi
         site.keep_working("an old engine, worker, observer and client were refused")
 
 
-def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> None:
-    must_wait = version < "0.6.0"
-    if version == "0.4.0":  # new handlers cannot read its tables
+def upgrade_in_reverse(site: Site, old: dict[str, Process], release: Release) -> None:
+    must_wait = release.is_before("0.6.0")
+    if release.version == "0.4.0":  # new handlers cannot read its tables
         site.run("new", "init")
     for role in ("worker", "engine", "projector"):
         if role == "projector":
@@ -192,11 +195,29 @@ def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> Non
             raise UpgradeFailed(f"{new.name} is wrong about whether its engine is too old")
         if role == "worker":
             enqueue_saga(site)
-        if role == "worker" and version < "0.7.0":
+        if role == "worker" and release.is_before("0.7.0"):
             log = f"{new.name}.log"
             site.wait_until("the saga to wait", lambda log=log: "Job trips/saga" in str(site.lines(log)))
             if site.lines("saga.txt"):
                 raise UpgradeFailed("a saga has begun with an engine that knows no undos")
+    enqueue_for_later(site)
+
+
+def upgrade_from_the_shortcut(site: Site, old: dict[str, Process]) -> None:
+    def copied_replies() -> int:
+        replies = asyncio.run(depot.read(site.settings.log, site.settings.topics.replies))
+        return sum("copied" in dict(reply.headers) for reply in replies)
+
+    site.run("new", "init")
+    for role in ("projector", "worker", "engine", "observer", "client"):
+        before = copied_replies()
+        site.start("new", role)
+        site.keep_working(f"a new {role} beside the old `tidelog up`")
+        if role == "projector":
+            site.wait_until("a reply to take the shortcut", lambda before=before: copied_replies() > before)
+    enqueue_saga(site)
+    site.stop(old["up"], old["client"])
+    site.keep_working("the old processes have stopped")
     enqueue_for_later(site)
 
 
@@ -280,13 +301,18 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path, orde
     variables = {"TIDELOG_POSTGRES": dsn, "TIDELOG_PARTITIONS": "4"}
     if kafka is not None:
         variables |= {"TIDELOG_LOG": f"kafka://{kafka}", "TIDELOG_PREFIX": f"upgrade-{uuid4().hex[:8]}"}
+    roles = ["projector", "engine", "worker", "observer", "client"]
+    if order == "shortcut":
+        variables["TIDELOG_SHORTCUT"], roles = "on", ["up", "client"]
     site = Site(folder, variables, release)
     try:
         site.run("old", "init")
-        old = {role: site.start("old", role) for role in ROLES if role != "producer"}
+        old = {role: site.start("old", role) for role in roles}
         site.keep_working(f"{release} runs")
         if order == "reverse":
-            upgrade_in_reverse(site, old, release.version)
+            upgrade_in_reverse(site, old, release)
+        elif order == "shortcut":
+            upgrade_from_the_shortcut(site, old)
         elif release.version == "0.1.0":
             upgrade_from_0_1_0(site, old)
         else:
@@ -303,19 +329,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make upgrade", description=__doc__)
     parser.add_argument("--release", choices=list(map(str, RELEASES)), help="default: each")
     parser.add_argument("--log", choices=("postgres", "kafka"), help="default: both")
-    parser.add_argument("--order", choices=ORDERS, help="default: both")
+    parser.add_argument("--order", choices=ORDERS, help="default: each")
     given = parser.parse_args()
     cases = [
         (release, log, order)
         for log in ("postgres", "kafka")
         for release in RELEASES
         for order in ORDERS
-        if given.order in (None, order) and (order == "right" or release.version >= "0.4.0")
+        if given.order in (None, order) and (order == "right" or not release.is_before("0.4.0"))
         if given.release in (None, release.version) and given.log in (None, log)
         if (release.version, log) != ("0.1.0", "postgres")
+        if order != "shortcut" or (release.version, log) == ("0.9.0", "postgres")
     ]
     if not cases:
-        parser.error("0.1.0 had no log in Postgres, and engines before 0.4.0 reject new workers' claims")
+        parser.error(
+            "0.1.0 had no log in Postgres, engines before 0.4.0 reject new workers' claims, and only 0.9.0"
+            " had the shortcut, on Postgres"
+        )
     folder = Path(tempfile.mkdtemp(prefix="tidelog-upgrade-"))
     failures = 0
     with ExitStack() as servers:

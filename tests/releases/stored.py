@@ -44,6 +44,9 @@ class Release:
     def __str__(self) -> str:
         return self.version
 
+    def is_before(self, version: str) -> bool:
+        return _numbers(self.version) < _numbers(version)
+
     def text(self, name: str) -> str:
         content = (FOLDER / self.version / name).read_bytes()
         return (gzip.decompress(content) if name.endswith(".gz") else content).decode()
@@ -112,7 +115,11 @@ def _redate(table: str, milliseconds: int) -> str:
     return f"UPDATE {table} SET appended_at = appended_at + {milliseconds}"  # noqa: S608
 
 
-RELEASES = sorted(
-    (Release(file.parent.name) for file in FOLDER.glob("*/release.json")),
-    key=lambda release: [int(part) for part in release.version.split(".")],
-)
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")]
+
+
+RELEASES = [
+    Release(version)
+    for version in sorted((file.parent.name for file in FOLDER.glob("*/release.json")), key=_numbers)
+]

@@ -246,6 +246,15 @@ def test_kafka_settings_without_effect_are_logged(
     ]
 
 
+@pytest.mark.parametrize(("value", "is_on"), [("on", True), ("off", False)])
+def test_the_shortcut_is_still_accepted_and_says_that_it_has_no_effect(
+    value: str, is_on: bool, set_variables: SetVariables, caplog: pytest.LogCaptureFixture
+) -> None:
+    set_variables(SHORTCUT=value)
+    assert Settings().shortcut is is_on
+    assert ["has no effect" in record.message for record in caplog.records] == [True] * is_on
+
+
 @pytest.mark.parametrize(
     "text",
     [

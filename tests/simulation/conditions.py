@@ -11,8 +11,6 @@ class Fault(StrEnum):
     CRASH = "crash"
     CRASH_AFTER_STEP = "crash after a step"
     """A worker is killed a few awaits after a try of a strict step: before, during or after its record."""
-    CRASH_AFTER_OFFER = "crash after an offer"
-    """An engine is killed a few awaits after a command took the shortcut, with or without its senders."""
     ZOMBIE = "zombie"
     """A process is frozen at some await, and wakes when others may have its partitions and jobs."""
     RESTART = "graceful restart"

@@ -47,7 +47,6 @@ class Coverage:
             takeovers=result.takeovers,
             from_copies=result.from_copies,
             prefetched=result.prefetched,
-            unlogged=result.unlogged,
             cpu=result.cpu_seconds,
         )
 
@@ -67,7 +66,7 @@ class Coverage:
         paragraphs.append(
             f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']},"
             f" of which {totals['from_copies']} began with a standby's copy."
-            f" Jobs prefetched: {totals['prefetched']}. Commands by the shortcut: {totals['unlogged']}."
+            f" Jobs prefetched: {totals['prefetched']}."
             f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
             f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."
         )

@@ -27,7 +27,6 @@ from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Exchange
 from tidelog.core.state.retention import Retention
 from tidelog.log.port import Isolation, LogUnavailable, TopicPartition
-from tidelog.log.shortcut.local import LocalShortcut
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
@@ -40,7 +39,6 @@ from tidelog_events.instants import from_seconds
 TOPICS = Topics()
 _REPLY_PARTITIONS = 4
 _RESTART_SECONDS = 2.0
-_WITH_SHORTCUT = ("engine-0", "worker-0", "client-0")
 _SLOWEST_ANSWER_SECONDS = 31.0
 """A slow log takes a second, and a zombie is frozen for up to 30."""
 # Idle processes look around less often than by default. Otherwise that would be most of the work.
@@ -104,7 +102,6 @@ class Installation:
         self.busy = set()
         self.suspended_seconds = self._suspended_until = 0.0
         self._seed = plan.seed
-        self._shortcut = LocalShortcut() if setup.shortcut else None
         self._queues = queue_names(setup.partitions, setup.queues)
         self._requests = asyncio.Queue()
 
@@ -138,16 +135,6 @@ class Installation:
         host = self.scheduler.process.host
         if self.conditions.strikes(Fault.CRASH_AFTER_STEP, host.name):
             host.fuses.appendleft(Fuse(self.rng.randint(1, 30), partial(self.kill, host.name, 1.0)))
-
-    def crash_after_offer_if_due(self):
-        """A sender has just offered commands to the engine."""
-
-        def crash():
-            for host in _WITH_SHORTCUT[: self.rng.choice([1, 2, 3])]:
-                self.kill(host, 1.0)
-
-        if self.conditions.strikes(Fault.CRASH_AFTER_OFFER, None):
-            self.hosts[_WITH_SHORTCUT[0]].fuses.appendleft(Fuse(self.rng.randint(1, 20), crash))
 
     def suspend(self, seconds):
         """Freeze all processes, also those that start meanwhile. Returns until when."""
@@ -183,7 +170,7 @@ class Installation:
     async def _run_engine(self, host, stop):
         setup = self.setup
         engine = self.engines[host] = Engine(
-            self._connect(host),
+            Connection(self.network, host),
             TOPICS,
             retention=self.retention,
             store=Path("/simulated", "shared" if setup.shares_disk else host),
@@ -203,7 +190,7 @@ class Installation:
 
     async def _run_worker(self, host, stop):
         async def connect():
-            return self._connect(host)
+            return Connection(self.network, host)
 
         settings = WorkerSettings(
             queues=tuple(self._queues),
@@ -243,11 +230,6 @@ class Installation:
             while True:
                 actions.create_task(act(*await self._requests.get()))
 
-    def _connect(self, host):
-        log = Connection(self.network, host)
-        log.shortcut = self._shortcut if host in _WITH_SHORTCUT else None
-        return log
-
     def _client(self, host):
-        exchange = Exchange(lambda: nullcontext(self._connect(host)), TOPICS)
+        exchange = Exchange(lambda: nullcontext(Connection(self.network, host)), TOPICS)
         return Client.using(exchange, self.setup.partitions)

@@ -67,8 +67,6 @@ class Invariant(StrEnum):
     """The projector's fold equals the engine's state."""
     REPLIES = "replies"
     """Each command in the log is answered once, and a parent that was acknowledged is known."""
-    SHORTCUT = "shortcut"
-    """No command in memory overtakes one that the log had before, and no reply comes before its commit."""
     LOOKUP = "lookup"
     """An observer gets a job as its event left it."""
     LIVENESS = "liveness"

@@ -52,7 +52,6 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         decision_bytes: a job counts as about 1,000 bytes, so a small value cuts cascades, reports and claims.
         dirty_bytes: with a small value, waiting jobs are written and become cold at once. It also limits the
             records that an observer has in memory.
-        shortcut: whether the first engine, the first worker and the client share a shortcut.
     """
 
     partitions: int = 1
@@ -81,7 +80,6 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     prefetch: int = 0
     decision_bytes: int = 32 * 1024 * 1024
     dirty_bytes: int = 128 * 1024 * 1024
-    shortcut: bool = False
 
     @property
     def hosts(self):
@@ -148,8 +146,7 @@ def plan_of(seed, size=1):
         Action(rng.choice(times), name, number)
         for number, name in enumerate(rng.choices(names, weights, k=actions * size))
     ]
-    kinds = [fault for fault in Fault if fault is not Fault.CRASH_AFTER_OFFER]
-    faults = rng.choices(kinds, [_WEIGHTS.get(fault, 1) for fault in kinds], k=rng.randint(1, 5))
+    faults = rng.choices(list(Fault), [_WEIGHTS.get(fault, 1) for fault in Fault], k=rng.randint(1, 5))
     for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
         at = max(rng.choice(times) - rng.choice([0.0, 0.01, rng.random()]), 0.0)
         steps += _injections(rng, setup, fault, round(at, 2))
@@ -173,9 +170,6 @@ def plan_of(seed, size=1):
     setup.copy_interval = rng.choice([0.0, 1.0, 1.0, 3.0, 15.0])
     setup.decision_bytes = rng.choice([1_000, 3_000, *[setup.decision_bytes] * 2])
     setup.dirty_bytes = rng.choice([0, 10_000, *[setup.dirty_bytes] * 2])
-    setup.shortcut = not setup.has_markers and rng.random() < 2 / 3
-    if setup.shortcut and len(steps) > 1 and rng.random() < 0.5:  # the killer stays alone
-        steps.append(Injection(rng.choice(times), Fault.CRASH_AFTER_OFFER, None, rng.choice([0.2, 5.0]), 0))
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 

@@ -24,7 +24,6 @@ from tests.simulation.network import Connection
 from tests.simulation.plan import Action
 from tests.simulation.replays import audit_steps
 from tests.simulation.sabotages import SABOTAGES
-from tests.simulation.shortcuts import ShortcutWatch
 from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
 from tests.torture import audit
 
@@ -66,8 +65,6 @@ class Result:
     takeovers: int
     from_copies: int
     prefetched: int
-    unlogged: int
-    skipped: int
     occurred: dict[str, list[str]]
 
 
@@ -100,7 +97,6 @@ class _Run(logging.Handler):
         self._real_take_over = processor.take_over
         self._takeovers = self._from_copies = 0
         self._owners = {}
-        self._shortcuts = ShortcutWatch(installation)
         self._rng = Random(plan.seed)  # noqa: S311 - not for cryptography
         self._checked_after = set()
         installation.network.on_commit = self._on_commit
@@ -132,7 +128,6 @@ class _Run(logging.Handler):
             replaced(processor, take_over=self._take_over),
             replaced(audit, check_steps=audit_steps),
             self._noting_outcomes(),
-            self._shortcuts.watching(),
             self._reading_log_messages(),
         ):
             main = installation.loop.create_task(self._follow_plan())
@@ -153,8 +148,6 @@ class _Run(logging.Handler):
                 "takeovers": self._takeovers,
                 "from_copies": self._from_copies,
                 "prefetched": ledger.prefetched.by_queue.total(),
-                "unlogged": self._shortcuts.committed,
-                "skipped": self._shortcuts.skipped,
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
 
@@ -335,7 +328,6 @@ class _Run(logging.Handler):
         if self._trace is not None:
             for topic, partition, key, value, *_ in records:
                 self._note(f"{topic}[{partition}] {(key or b'').decode()} {value and value.decode()}")
-        self._shortcuts.take(records)
         self._ledger.take(records)
         if events := [record for record in records if record.topic == TOPICS.transitions]:
             partition = events[0].partition

@@ -30,8 +30,6 @@ from tidelog.handler.durable.strict.branches import RaceDecision
 from tidelog.handler.durable.strict.steps import StrictSteps
 from tidelog.handler.durable.strict.tries import StepOperation
 from tidelog.handler.durable.strict.waves import Waves
-from tidelog.log.port import Log
-from tidelog.log.shortcut import local
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.copies import CopyKeeper
@@ -329,20 +327,3 @@ def engine_believes_its_own_clock(*_, **__):
 def suspects_run_together(real, driver, *args, **options):
     real(driver, *args, **options)
     driver._may_crash = False  # noqa: SLF001
-
-
-@_sabotage(Log, "followed_end", {Invariant.SHORTCUT})
-async def offer_overtakes_the_log(*_):
-    return 0
-
-
-@_sabotage(local._LocalEntrance, "has_taken", {Invariant.SHORTCUT})  # noqa: SLF001
-def next_owner_skips_a_command_whose_commit_failed(_real, _entrance, record):
-    return "taken-by" in dict(record.headers)
-
-
-@_sabotage(local._LocalEntrance, "_copy_replies", {Invariant.SHORTCUT})  # noqa: SLF001
-def reply_comes_before_its_commit(real, *args):
-    for mailbox, reply in real(*args):
-        mailbox.deliver(reply)
-    return []

@@ -89,8 +89,6 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
     assert sum(result.prefetched for result in results.values()) >= 20
     assert sum(result.from_copies for result in results.values()) >= 20
-    assert sum(result.unlogged for result in results.values()) >= 100
-    assert Fault.CRASH_AFTER_OFFER not in coverage.missing
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
     assert len(coverage.missing - SAGA_FEATURES.keys() - set(SIZE_FEATURES)) <= 6, (
@@ -145,16 +143,6 @@ def test_each_invariant_has_a_sabotage_that_it_must_find_itself():
 def test_a_defect_stays_fixed(call, path):
     plan = read_plan(path)
     assert call(simulate, plan).violation is None, command_for(plan)
-
-
-def test_commands_whose_commit_is_slow_are_answered_once(call):
-    steps = []
-    for number in range(12):
-        at = 5.0 * (number + 1)
-        steps += [Action(at, "strict_job", number), Injection(at, Fault.LOG_SLOW, "engine-0", 1.0, number)]
-    results = [call(simulate, Plan(seed, Setup(shortcut=True), steps)) for seed in range(6)]
-    assert [result.violation for result in results] == [None] * 6
-    assert sum(result.skipped for result in results) > 0
 
 
 def test_a_failing_run_is_shrunk_and_its_command_repeats_it(call):

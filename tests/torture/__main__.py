@@ -20,7 +20,7 @@ def main() -> int:
     parser = arguments("tests.torture", __doc__, 600.0)
     parser.add_argument("--log", choices=("kafka", "postgres"), default="kafka")
     parser.add_argument("--prefetch", type=int, default=0, help="for the workers; adds bursts of short jobs")
-    parser.add_argument("--up", action="store_true", help="run `tidelog up`, with the shortcut")
+    parser.add_argument("--up", action="store_true", help="run engines and workers together, in `tidelog up`")
     given = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="tidelog-torture-"))
     options = Options(

@@ -320,7 +320,6 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         ],
     }
     if options.up:
-        environment["TIDELOG_SHORTCUT"] = "on"
         arguments["engine"] = ["up", *arguments.pop("worker")[1:], "--no-monitor", "--metrics", "off"]
     roles = {
         name: [

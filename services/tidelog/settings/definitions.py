@@ -110,9 +110,7 @@ class Settings(BaseSettings):
             rollout stops the next engine only then. By default, it waits for the engine's own partitions.
         small_transactions: whether engines split every cascade and signal of more than 32 MB, so that a
             transaction stays below 64 MB. By default, they first try to commit it as a whole.
-        shortcut: whether the worker and the clients in the process of an engine pass it their commands in
-            memory, which saves commits. It applies to `tidelog up` and `running`, with the log in Postgres.
-            A crash can then repeat work that had ended a moment before.
+        shortcut: has no effect. In release 0.9.0, it let commands skip the log within one process.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
         large_values: where values go that are too large for the log: `postgres`, an absolute path, or a URL
@@ -328,6 +326,8 @@ class Settings(BaseSettings):
         warn_of_unknown(os.environ, keys, list(Settings.model_fields))
         warn_of_env_file(self.model_fields_set - keys)
         _warn_of_unused_kafka(self)
+        if self.shortcut:
+            warn_of_unused(["shortcut"], "all commands go through the log. Remove the setting")
 
     @classmethod
     def settings_customise_sources(

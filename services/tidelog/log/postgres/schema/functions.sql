@@ -477,7 +477,7 @@ BEGIN
 END $$;
 
 -- The end offset of a partition if each id that was ever taken has an offset or is known to be unused. Otherwise NULL,
--- and the caller needs `publish`, which searches the records.
+-- and the caller needs `publish`, which searches the records. Only engines of 0.9.0 call it, during an upgrade.
 CREATE OR REPLACE FUNCTION settled_end(partition_id integer) RETURNS bigint LANGUAGE plpgsql
 SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
