@@ -117,7 +117,8 @@ class Enqueued(JobTransition, JobSpec):
 
     `worker_id` is set if the job is a follow-up or a child of a job that this worker ran. If `retry` is the
     default policy, the handler's policy replaces it when the job is leased. `pinned_retry` prevents that: it
-    is true if the command named the default policy explicitly.
+    is true if the command named the default policy explicitly. `replaces` is true if the job has a
+    `unique_key`, and its `on_conflict` was not Reject.
     """
 
     TYPE = "enqueued"
@@ -143,6 +144,7 @@ class Enqueued(JobTransition, JobSpec):
     pinned_retry: bool = False
     caller: Caller | None = None
     replaces_half_done: bool = False
+    replaces: bool = False
 
 
 class Released(JobTransition):

@@ -172,6 +172,7 @@ def create_job(
     copy_job_spec(command, event)
     event.deadline, event.replaces_half_done = deadline, half_done_too
     event.retry, event.pinned_retry = stored_retry(command.retry)
+    event.replaces = command.unique_key is not None and command.on_conflict is not OnConflict.REJECT
     if caller is not None:
         event.caller = caller
     if command.signal is not None:

@@ -1,0 +1,17 @@
+-- A requeue or revive of a list must know which jobs are older changes of a debounce.
+ALTER TABLE jobs ADD COLUMN replaces boolean NOT NULL DEFAULT false; -- it has a `unique_key`, and its `on_conflict` was not Reject; false for the jobs of releases up to 0.9.0
+ALTER TABLE jobs_archive ADD COLUMN replaces boolean NOT NULL DEFAULT false;
+CREATE INDEX jobs_by_unique_key ON jobs (queue, unique_key, enqueue_sequence) WHERE unique_key IS NOT NULL;
+
+-- Roles with grants on single columns get the same for the new columns as for `unique_key`.
+DO $$
+DECLARE
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('GRANT %s (replaces) ON %s TO %s', privilege_type, attrelid::regclass, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
+        FROM pg_attribute, aclexplode(attacl) WHERE attrelid IN (to_regclass('jobs'), to_regclass('jobs_archive')) AND attname = 'unique_key'
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END $$;
