@@ -36,11 +36,22 @@ class Proxy:
         self.downloaded = 0
         self._free_at = [0.0, 0.0]
         self._serving: list[Any] = []
+        self._forgotten = 0
+        self._resets = asyncio.Event()
 
     @property
     def connections(self) -> int:
         """How many connections were opened so far."""
         return len(self._serving)
+
+    def forget_connections(self, *, resets: bool) -> None:
+        """Lose the open connections at their next request, which gets a reset or else no response."""
+        self._forgotten = self.connections
+        if resets:
+            self._resets.set()
+
+    async def _has_forgotten(self, number: int) -> bool:
+        return number <= self._forgotten and await self._resets.wait()
 
     async def _throttle(self, data: bytes, *, is_request: bool) -> None:
         if self.rate < inf:
@@ -66,6 +77,7 @@ class Proxy:
 
     async def _serve(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
         self._serving.append(asyncio.current_task())
+        number = self.connections
         if self._tls is not None:
             await from_client.readexactly(8)  # the request for TLS
             to_client.write(b"S")
@@ -92,7 +104,7 @@ class Proxy:
             while data := await source.read(65_536 if self.rate == inf else 8_192):
                 if source is from_client and self.swallow is not None and self.swallow in data:
                     is_lost, self.swallow = True, None
-                elif source is from_server and is_lost:
+                elif is_lost if source is from_server else await self._has_forgotten(number):
                     return
                 await self._throttle(data, is_request=source is from_client)
                 if source is from_server:
@@ -142,6 +154,7 @@ class Proxy:
             yield proxy
         finally:
             server.close()
+            proxy._resets.set()
             if proxy._serving:  # their clients have just closed them
                 await asyncio.wait(proxy._serving, timeout=1)
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar, cast
 
 import asyncpg
 
@@ -150,7 +150,7 @@ class Postgres:
         """A connection of the pool. Raises `OSError` if it is lost, whatever asyncpg raises."""
         try:
             try:
-                connection = await self._pool.acquire(timeout=_CONNECT_SECONDS)
+                connection = await self._take_connection()
             except TimeoutError as error:
                 if self._pool.get_size() - self._pool.get_idle_size() < self._pool.get_max_size():
                     raise ConnectionError("no response in time") from error
@@ -174,6 +174,13 @@ class Postgres:
         except asyncpg.InternalClientError as error:
             # Raised if the connection is lost while the pool takes it back.
             raise ConnectionResetError(f"the connection was lost: {error}") from error
+
+    async def _take_connection(self) -> PoolConnectionProxy[asyncpg.Record]:
+        while True:  # each turn closes a connection, and a new one is usable
+            connection = await self._pool.acquire(timeout=_CONNECT_SECONDS)
+            proxied = cast("asyncpg.Connection[asyncpg.Record]", connection)
+            if _is_lost(connection) or await self.connector.is_usable(proxied):
+                return connection
 
     def _explained(self, error: Exception) -> ProjectionUnavailable | ProjectionRefused:
         if isinstance(error, TimeoutError | asyncpg.QueryCanceledError):

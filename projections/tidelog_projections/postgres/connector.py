@@ -21,9 +21,15 @@ import asyncpg
 
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.postgres.address import provided
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, lose, open_connection
+from tidelog_projections.postgres.asyncpg_driver import (
+    CLOSED_ERRORS,
+    ERRORS,
+    lose,
+    open_connection,
+    transport_of,
+)
 from tidelog_projections.postgres.jit import look_up_types
-from tidelog_projections.postgres.silence import KEEPALIVES, MARK_SESSION, end_silent
+from tidelog_projections.postgres.silence import KEEPALIVES, MARK_SESSION, SILENCE_SECONDS, end_silent
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.address import Host, PostgresAddress
@@ -32,6 +38,8 @@ if TYPE_CHECKING:
 APPLICATION_NAME: Final = "tidelog"
 _SLOW_SECONDS: Final = 2.0
 """After so long, a statement or an attempt to connect may be waiting for a server that is gone."""
+_RESTED_SECONDS: Final = SILENCE_SECONDS / 2
+"""A connection that was used more recently cannot have been closed for the silence of this host."""
 _MAX_ABANDONED: Final = 2
 """No connection is opened while the server still runs so many statements whose callers have given up."""
 
@@ -115,6 +123,9 @@ class Connector:
         self._statement_seconds = statement_seconds
         self._hosts = deque(address.hosts)
         self._open: dict[Connection, Server] = {}
+        self._used_at: dict[asyncio.Transport, float] = {}
+        """By the wall clock, since the monotonic one stands still while a laptop sleeps."""
+        self._found_dead_at = 0.0
         self._abandoned: set[int] = set()
         self._refuses_until = 0.0
         self._began: dict[object, float] = {}
@@ -139,6 +150,31 @@ class Connector:
             connection.terminate()
             raise
         return connection
+
+    async def is_usable(self, connection: Connection) -> bool:
+        """Call this before each use of an idle, open connection. It closes an unusable one.
+
+        A suspended host does not hear that the server has closed its connections, and the outcome of the next
+        statement would be unknown. So a connection that has rested is tested first. Once a test has failed,
+        the other rested ones are closed untested, because each might be silent.
+        """
+        transport, now = transport_of(connection), time.time()
+        used_at, self._used_at[transport] = self._used_at[transport], now
+        if abs(now - used_at) < _RESTED_SECONDS:
+            return True
+        has_answered = False
+        # A timeout of asyncpg would send a cancel request, and wait for that.
+        limit = asyncio.get_running_loop().call_later(_SLOW_SECONDS, transport.abort)
+        try:
+            with suppress(*ERRORS, *CLOSED_ERRORS):
+                has_answered = used_at > self._found_dead_at and bool(await connection.execute("SELECT"))
+        finally:
+            limit.cancel()
+            if not has_answered:
+                self._found_dead_at = now
+                with suppress(*CLOSED_ERRORS):  # a pool may have taken it back
+                    connection.terminate()
+        return has_answered
 
     def abandon(self, connection: Connection) -> None:
         """Close a connection whose statement may still run.
@@ -249,10 +285,11 @@ class Connector:
             self._refuses_until = 0.0
         for other, its_server in tuple(self._open.items()):
             if other.is_closed():
-                del self._open[other]
+                del self._open[other], self._used_at[transport_of(other)]
             elif server.is_writable and its_server.started_at != server.started_at:
                 lose(other)
         self._open[connection] = self.server = server
+        self._used_at[transport_of(connection)] = time.time()
 
     async def _attempt(self, host: Host) -> tuple[Connection, Server]:
         was_pooled = self.server is not None and self.server.is_pooled

@@ -330,7 +330,7 @@ class Session:
                 self._places if listener is None else self._listener_lock,
             ):
                 connection = listener or await self._take_connection()
-                if listener is not None and listener.is_closed():  # the statement before has abandoned it
+                if listener is not None and not await self._is_usable(listener):
                     raise ConnectionResetError("the connection was lost")
                 has_begun, limit.transport = True, transport_of(connection)
                 try:
@@ -348,6 +348,8 @@ class Session:
                     if listener is None:
                         self._put_back(connection)
         except ERRORS as error:
+            if not has_begun and listener is not None and isinstance(error, ConnectionResetError):
+                return await self._run_on(None, work, timeout)
             if not has_begun and isinstance(error, asyncpg.TooManyConnectionsError) and self._has_listener:
                 self._full_until = time.monotonic() + _FULL_SECONDS
                 return await self._run_on(self._choose_listener(is_short=False), work, timeout)
@@ -393,12 +395,16 @@ class Session:
         while self._free:
             connection = self._free.pop()
             self._unused = min(self._unused, len(self._free))
-            if not connection.is_closed():
-                return connection
             self._connections.discard(connection)
+            if await self._is_usable(connection):
+                self._connections.add(connection)
+                return connection
         connection = await self._connector.connect()
         self._connections.add(connection)
         return connection
+
+    async def _is_usable(self, connection: Connection) -> bool:
+        return not connection.is_closed() and await self._connector.is_usable(connection)
 
     def _put_back(self, connection: Connection) -> None:
         """Keep a connection for the next statement."""
