@@ -7,6 +7,7 @@ import gc
 import json
 import os
 import re
+import select
 import signal
 import subprocess
 import sys
@@ -36,6 +37,32 @@ def test_a_handler_that_blocks_the_event_loop_affects_no_other_role(installation
         release.touch()
         assert process.end() == 0
     assert installation.job("naps/block")["state"] == "Succeeded"
+
+
+PRINTING = """\
+from tidelog import App
+
+app = App()
+
+
+@app.job("say", queue="prints")
+def say() -> None:
+    print("hello from the handler")
+"""
+
+
+@pytest.mark.new_interpreters
+@pytest.mark.parametrize("options", [(), ("--processes", "2")])
+def test_what_a_handler_prints_reaches_a_pipe_at_once(
+    installation: Installation, options, monkeypatch
+) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    (installation.folder / "printing.py").write_text(PRINTING, encoding="utf-8")
+    with installation.start("engine"), installation.start("worker", "printing:app", *options) as worker:
+        installation.enqueue("say", "prints/k", None, "--timeout", str(SECONDS))
+        wait_until(lambda: "succeeded" in installation.events("prints/k", "--from-log"))
+        assert select.select([worker.popen.stdout], [], [], 0)[0]
+        assert worker.popen.stdout.readline() == "hello from the handler\n"
 
 
 PARENTS = """\

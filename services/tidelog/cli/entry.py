@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import wraps
 from inspect import cleandoc
+from io import TextIOWrapper
 from typing import Final, ParamSpec, cast
 
 import typer
@@ -41,6 +42,9 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        is_role = owns_process.is_set() and "lifeline" in kwargs  # every role has this option
+        if is_role and isinstance(sys.stdout, TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # so that what handlers print appears at once
         with ExitStack() as closing:
             code = 128 + signal.SIGINT
             try:
@@ -50,7 +54,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
                 code = ended.exit_code
                 raise
             finally:
-                if owns_process.is_set() and "lifeline" in kwargs:  # every role has this option
+                if is_role:
                     from tidelog.runtime.exiting import limit_exit
 
                     limit_exit(code, cast("float", kwargs.get("grace_seconds", 0)))
