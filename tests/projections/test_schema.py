@@ -57,7 +57,7 @@ async def test_an_older_release_reads_a_later_schema_but_does_not_write(
     with pytest.raises(
         SchemaTooNew,
         match=rf"'tidelog' has version 999, .* up to {SCHEMA_VERSION}\. Upgrade"
-        r".*large_values.*data_keys.*`tidelog init`",
+        r" this process\. To stay on this release, follow docs/runbooks/upgrading\.md#going-back$",
     ):
         await Projection.connect(dsn, migrate=True)
 

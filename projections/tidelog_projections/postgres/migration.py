@@ -295,18 +295,11 @@ async def _is_current(connection: Connection, schema: Schema) -> bool:
     """Whether the schema needs no upgrade. Raises `SchemaTooNew` if a later release has upgraded it."""
     version = await _version(connection, schema.name)
     if version > schema.version:
-        message = (
+        raise SchemaTooNew(
             f"the schema {schema.name!r} has version {version}, and this release of Tidelog supports versions"
-            f" up to {schema.version}. Upgrade this process"
+            f" up to {schema.version}. Upgrade this process. To stay on this release, follow"
+            " docs/runbooks/upgrading.md#going-back"
         )
-        if schema.name == SCHEMA:  # the log cannot be rebuilt
-            message += (
-                ". To stay on this release, first save what the log does not have: tables of yours,"
-                " jobs_archive, lost_jobs, lost_changes, large_values, job_values, erasures, and data_keys,"
-                " without which jobs that are encrypted with data keys cannot be read. Then drop the schema,"
-                " run `tidelog init` and `tidelog rebuild`, and restore those rows"
-            )
-        raise SchemaTooNew(message)
     if version < schema.version:
         return False
     return schema.is_damaged is None or not await connection.fetchval(schema.is_damaged)

@@ -75,7 +75,9 @@ async def test_a_process_on_the_log_of_a_later_release_does_not_advise_to_drop_i
     log: PostgresLog, postgres_dsn: str
 ) -> None:
     await log.session.fetch("INSERT INTO tidelog_log.schema_version (version) VALUES (999)")
-    with pytest.raises(LogError, match=r"has version 999, .*\. Upgrade this process$"):
+    with pytest.raises(
+        LogError, match=r"has version 999, .*\. Upgrade this process\. [^.]*follow \S*#going-back$"
+    ):
         await PostgresLog.open(postgres_dsn)
 
 
