@@ -25,7 +25,7 @@ from tidelog_projections.postgres.migration import SCHEMA_VERSION, SWAP_LOCK, up
 from tidelog_projections.postgres.polling import SharedPoll
 from tidelog_projections.postgres.silence import end_silent
 from tidelog_projections.postgres.wakeups import Waker
-from tidelog_projections.read import cancels, following, payloads, queries, queues
+from tidelog_projections.read import cancels, following, job_traits, payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.read.following import FollowerPlace, JobNews
 from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
@@ -244,6 +244,10 @@ class Projection:
     async def among(self, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
         """Those of some jobs that match the filters."""
         return await self.read(cancels.among, filters, job_ids)
+
+    async def having(self, trait: job_traits.Trait, job_ids: Collection[JobId]) -> set[JobId]:
+        """Those of some jobs that have a trait."""
+        return await self.read(job_traits.having, trait, job_ids)
 
     async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> dict[JobId, list[JobId]]:
         """The jobs that wait for each of some jobs, and those that wait for these in turn."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -16,7 +17,16 @@ from tidelog_projections.read.access import READABLE_STEPS, Readable
 from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan, possible_states
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from tidelog_projections.postgres.connection import Connection
+
+_logger = logging.getLogger(__name__)
+
+UNDO_CALL: Final = "^undo[0-9]*:"
+"""Matches the names that `Undos.call_name` gives."""
+_MAX_CHECKED: Final = 25_000
+"""The most jobs to check for a trait. An action reads them all anyway, so this is more than for a page."""
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
@@ -35,6 +45,23 @@ _IS_AWAITED: Final = """(
         AND w.order_position > j.order_position
     LIMIT 1
 ) IS TRUE"""
+# A dead letter has lost its `cancel_requested`, but still needs its undos.
+_IS_UNDO: Final = f"""j.caller IS NOT NULL AND EXISTS (
+    WITH RECURSIVE above (caller, is_undo) AS (
+        SELECT j.caller, false
+        UNION ALL
+        SELECT c.caller, a.caller ->> 'name' ~ '{UNDO_CALL}'
+            AND (c.cancel_requested OR c.state IN ('DeadLettered', 'Quarantined'))
+        FROM above a, LATERAL (
+            SELECT caller, cancel_requested, state, enqueue_sequence FROM tidelog.jobs
+            WHERE job_id = a.caller ->> 'job_id' OFFSET 0
+        ) c WHERE c.enqueue_sequence = (a.caller ->> 'sequence')::bigint
+    )
+    SELECT FROM above WHERE is_undo
+)"""
+_HAS_SUCCESSOR: Final = """j.unique_key IS NOT NULL AND (
+    SELECT max(n.enqueue_sequence) FROM tidelog.jobs n WHERE n.queue = j.queue AND n.unique_key = j.unique_key
+) > j.enqueue_sequence"""
 _TRIES: Final = f"""
 SELECT j.job_id, j.returned > 0, n.name,
     CASE WHEN j.terminal_at IS NULL THEN coalesce(n.error, j.last_error) END
@@ -50,6 +77,12 @@ class Trait(Enum):
     """A condition on a row of `tidelog.jobs j`."""
 
     CHILD = "j.caller IS NOT NULL"
+    UNDO = _IS_UNDO
+    """An undo, or a job that an undo has called, directly or not."""
+    CHILD_BUT_NO_UNDO = f"j.caller IS NOT NULL AND NOT ({_IS_UNDO})"
+    SUPERSEDED = f"j.replaces AND {_HAS_SUCCESSOR}"
+    """An older change of a debounce."""
+    OLDER_OF_KEY = f"NOT j.replaces AND {_HAS_SUCCESSOR}"
     STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
     IS_AWAITED = _IS_AWAITED
     HAS_STEPS = _HAS_STEPS
@@ -67,19 +100,34 @@ class JobTries(NamedTuple):
 
 
 async def count_with(connection: Connection, filters: JobFilter, trait: Trait) -> JobCount:
-    """How many jobs of a filter have a trait. It checks as many jobs as a page of a list does."""
+    """How many jobs of a filter have a trait. It checks at most `_MAX_CHECKED` jobs."""
     if trait is Trait.HAS_UNDOS:
         if not (states := possible_states(filters) - {JobState.SUCCEEDED, JobState.CANCELLED}):
             return JobCount(0)
         filters = replace(filters, states=tuple(states))
     scan = await plan_scan(connection, filters)
     scan.rest.append(f"({trait.value})")
-    count = await scan.count(connection, scan.max_scanned)
+    count = await scan.count(connection, _MAX_CHECKED)
     sees_all = (
-        trait in (Trait.CHILD, Trait.STARTED_BY_JOB, Trait.IS_AWAITED)
+        trait not in (Trait.HAS_STEPS, Trait.HAS_UNDOS, Trait.LACKS_UNDOS)
         or await connection.fetchval(READABLE_STEPS) == Readable.ALL
     )
     return JobCount(count.number, count.is_exact and sees_all)
+
+
+async def having(connection: Connection, trait: Trait, job_ids: Collection[JobId]) -> set[JobId]:
+    """Those of some jobs that have a trait. The result is empty if the role may not read the columns."""
+    query = (
+        "SELECT id FROM unnest($1::text[]) AS id"
+        f" WHERE (SELECT {trait.value} FROM tidelog.jobs j WHERE j.job_id = id)"
+    )
+    try:
+        return {row[0] for row in await connection.fetch(query, list(job_ids))} if job_ids else set()
+    except asyncpg.InsufficientPrivilegeError as error:
+        _logger.warning(
+            "This action spares no undos and no debounces (%s). Grant the role SELECT there.", error
+        )
+        return set()
 
 
 async def job_tries(connection: Connection, job_ids: list[JobId]) -> dict[JobId, JobTries]:

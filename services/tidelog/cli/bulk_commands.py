@@ -128,7 +128,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             options |= {"generation": generation} if generation else {}
             result = await _change_all(name, done, settings, encryption, filters, limit, options | when)
             since = "the dry run" if snapshot else "the start"
-            _print_changes(result, done, as_json=as_json, dry_run=dry_run, since=since)
+            _print_changes(name, result, done, as_json=as_json, dry_run=dry_run, since=since)
             return
         if name == "rerun":
             await _rerun_one(
@@ -159,7 +159,7 @@ cancel = _for_many(
     """Cancel a job, or all jobs that match the filters.
 
     If a job is running, its worker is asked to stop it. With filters, AwaitingParent jobs come first and
-    running jobs last, so that the cancel starts none of them.
+    running jobs last, so that the cancel starts none of them, and undos are left alone.
     To run the undos of dead letters, name only their states with --state.
     """,
 )
@@ -168,7 +168,7 @@ requeue = _for_many(
     "requeued",
     """Run a dead-lettered or quarantined job again, or all such jobs that match the filters.
 
-    Jobs that change meanwhile are not touched.
+    Filters leave out the jobs that change meanwhile, and the older changes of a debounce.
     """,
 )
 revive = _for_many(
@@ -176,7 +176,7 @@ revive = _for_many(
     "revived",
     """Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch.
 
-    With filters, all such jobs that match are revived, parents first.
+    With filters, all such jobs that match are revived, parents first, except the older changes of a debounce.
     """,
 )
 reschedule = _for_many(
@@ -320,7 +320,9 @@ async def _change_all(
     return result
 
 
-def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: bool, since: str) -> None:
+def _print_changes(
+    name: _Action, result: BulkResult, done: str, *, as_json: bool, dry_run: bool, since: str
+) -> None:
     if as_json:
         skipped = [{"job_id": job_id, "result": reason} for job_id, reason in result.skipped]
         print_json({**asdict(result), "skipped": skipped})
@@ -330,19 +332,22 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
 
         refused = f", {result.refused:,} refused" if result.refused else ""
         print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")
-        _print_skipped(result)
+        _print_skipped(name, result)
         if result.matched > result.refused:
             print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
         return
     print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
     if result.newer:
         print_message(f"Not touched, because they are new or have changed since {since}: {result.newer:,}")
-    _print_skipped(result)
+    _print_skipped(name, result)
 
 
-def _print_skipped(result: BulkResult) -> None:
+def _print_skipped(name: _Action, result: BulkResult) -> None:
+    from tidelog.explain.bulk_warnings import spared_note
     from tidelog_events.replies import Result
 
+    if result.spared:
+        print_message(spared_note(name, result.spared))
     for job_id, reason in result.skipped[:_SHOWN]:
         print_message(f"{job_id}: {reason}")
     if len(result.skipped) > _SHOWN:

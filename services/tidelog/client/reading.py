@@ -24,6 +24,7 @@ from tidelog_projections.read.payloads import PayloadTest
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.following import FollowerPlace, JobNews
+    from tidelog_projections.read.job_traits import Trait
     from tidelog_projections.read.queries import TransitionRow
     from tidelog_projections.tables.job_values import ValuePart, ValuesTail
     from tidelog_projections.tables.position import ProjectionPosition
@@ -70,6 +71,10 @@ class ReadModel(Protocol):
 
     async def among(self, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
         """Those of some jobs that match the filters."""
+        ...
+
+    async def having(self, trait: Trait, job_ids: Collection[JobId]) -> set[JobId]:
+        """Those of some jobs that have a trait for which an action spares them."""
         ...
 
     async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> Mapping[JobId, list[JobId]]:

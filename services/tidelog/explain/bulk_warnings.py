@@ -8,7 +8,7 @@ from tidelog.util.formatting import plural
 from tidelog_events.states import JobState
 from tidelog_projections.errors import ProjectionRefused, QueryTimeout
 from tidelog_projections.read.job_traits import Trait, count_with
-from tidelog_projections.read.jobs import JobFilter, possible_states
+from tidelog_projections.read.jobs import JobCount, JobFilter, possible_states
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
@@ -17,12 +17,13 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
     "cancel": {
         Trait.LACKS_UNDOS: "A job with steps but without recorded undos undoes nothing.",
         Trait.HAS_UNDOS: "A job with recorded undos runs them before it ends as Cancelled.",
-        Trait.CHILD: "Cancelling a child fails its call. If it is an undo, that stops the undos of its "
-        "caller.",
+        Trait.CHILD_BUT_NO_UNDO: "Cancelling a child fails its call, unless its caller is cancelled too.",
     },
     "requeue": {
         Trait.CHILD: "The caller of a child may have done the work in another way. If the caller has failed "
-        "too, requeue the caller instead."
+        "too, requeue the caller instead.",
+        Trait.OLDER_OF_KEY: "A job runs although a newer job has had its unique key, unless it is known to "
+        "be part of a debounce.",
     },
     "rerun": {
         Trait.STARTED_BY_JOB: "A child or a follow-up is started twice if the job that has started it "
@@ -37,6 +38,22 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
 _STARTS_WAITERS: Final = (
     "Cancelling a job may start the jobs that wait for it, since these filters leave out AwaitingParent jobs."
 )
+
+
+def spared_note(action: str, number: int) -> str:
+    """Why an action leaves some jobs alone."""
+    reason = (
+        "they are undos or work for one" if action == "cancel" else "newer jobs have had their unique key"
+    )
+    return f"Left alone, because {reason}: {number:,}."
+
+
+async def count_if_known(projection: Projection, filters: JobFilter, trait: Trait) -> JobCount:
+    """How many jobs have a trait. The role may lack a right for this that the action does not need."""
+    try:
+        return await projection.read(count_with, filters, trait)
+    except (ProjectionRefused, QueryTimeout):
+        return JobCount(0, is_exact=False)
 
 
 async def bulk_warnings(projection: Projection, action: str, filters: JobFilter) -> list[str]:
@@ -58,13 +75,10 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
     ):
         by_trait = by_trait | {Trait.IS_AWAITED: _STARTS_WAITERS}
     for trait, warning in by_trait.items():
-        try:
-            count = await projection.read(count_with, filters, trait)
-        except (ProjectionRefused, QueryTimeout):  # the role may lack a right that the action does not need
-            count = None
-        if count and count.number:
+        count = await count_if_known(projection, filters, trait)
+        if count.number:
             least = "" if count.is_exact else "at least "
             warnings.append(f"{warning} The filters match {least}{plural(count.number, 'such job')}.")
-        elif not (count and count.is_exact):
+        elif not count.is_exact:
             warnings.append(f"{warning} It is unknown whether the filters match such jobs.")
     return warnings

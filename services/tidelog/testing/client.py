@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -32,7 +33,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply, Reply
 from tidelog_events.schedule_record import ScheduleView
-from tidelog_events.states import JobState
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.transitions import JobEvent, JobTransition, Leased
 from tidelog_events.wire import derive
@@ -40,6 +41,7 @@ from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
+from tidelog_projections.read.job_traits import UNDO_CALL, Trait
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import TransitionRow
@@ -232,6 +234,23 @@ class VirtualReadModel:
         ledger = self._engine.current_ledger()
         found = (_summary(job, ledger.history(job.job_id)) for job in map(ledger.job, job_ids) if job)
         return [job for job in found if _matches(job, filters)]
+
+    async def having(self, trait: Trait, job_ids: Collection[JobId]) -> set[JobId]:
+        ledger = self._engine.current_ledger()
+        jobs = filter(None, map(ledger.job, job_ids))
+        if trait is Trait.UNDO:
+            return {job.job_id for job in jobs if self._is_undo(job)}
+        newest = {(job.queue, job.unique_key): job.job_id for job in ledger.jobs()}
+        return {
+            job.job_id for job in jobs if job.replaces and newest[job.queue, job.unique_key] != job.job_id
+        }
+
+    def _is_undo(self, job: JobRecord) -> bool:
+        caller = job.caller and self._engine.ledger.job(job.caller.job_id)
+        if not job.caller or not caller or caller.enqueue_sequence != job.caller.sequence:
+            return False
+        may_undo = caller.cancel_requested or caller.state in REQUEUEABLE_STATES
+        return bool(may_undo and re.match(UNDO_CALL, job.caller.name)) or self._is_undo(caller)
 
     async def waiters(self, job_ids: Collection[JobId], *, only_callers: bool) -> dict[JobId, list[JobId]]:
         del job_ids  # the waiters of all jobs include theirs

@@ -13,6 +13,7 @@ from tidelog_events.commands import Cancel, Purge, Requeue, Reschedule, Revive
 from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
+from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
 
 MAX_SKIPPED: Final = 100
@@ -37,7 +38,7 @@ class BulkResult:
     """What an action did to the jobs of a list.
 
     Attributes:
-        matched: how many jobs were found, without the `newer` ones.
+        matched: how many jobs were found, without the `newer` and the `spared` ones.
         done: how many of them were cancelled (or asked to stop), requeued, revived, rescheduled, purged or
             copied.
         changed: how many had changed since they were read, or since the `snapshot`. Nothing happened to them.
@@ -50,6 +51,8 @@ class BulkResult:
         newer: how many jobs match now, but have arrived or changed since the `snapshot`. Nothing happened to
             them. A cancel without a `snapshot` counts those that have joined the list since it began.
         snapshot: after a dry run, a token for the jobs that it has counted. Otherwise None.
+        spared: how many jobs were left alone so as to do no harm: undos by a cancel, and older changes of a
+            debounce by a requeue or a revive.
     """
 
     matched: int = 0
@@ -61,6 +64,7 @@ class BulkResult:
     bulk_id: str = ""
     newer: int = 0
     snapshot: str | None = None
+    spared: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +79,7 @@ class BulkAction:
         refused: the results if it did not apply.
         default_states: the states to use if the list names none. Empty means all of `states`.
         joins_lines: whether it may put jobs at the end of the line of their order key.
+        spares: the jobs that it leaves alone, unless they are named by their ids.
     """
 
     name: str
@@ -84,6 +89,7 @@ class BulkAction:
     refused: Set[Result]
     default_states: tuple[JobState, ...] = ()
     joins_lines: bool = False
+    spares: Trait | None = None
 
     def applies_to(self, job: JobSummary) -> bool:
         """Whether it is meant for a job that is in one of its states."""
@@ -104,9 +110,16 @@ CANCEL: Final = BulkAction(
     frozenset(JobState) - TERMINAL_STATES,
     {Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED},
     {Result.NOT_CANCELLABLE},
+    spares=Trait.UNDO,
 )
 REQUEUE: Final = BulkAction(
-    "requeue", Requeue, REQUEUEABLE_STATES, {Result.REQUEUED}, {Result.NOT_REQUEUEABLE}, joins_lines=True
+    "requeue",
+    Requeue,
+    REQUEUEABLE_STATES,
+    {Result.REQUEUED},
+    {Result.NOT_REQUEUEABLE},
+    joins_lines=True,
+    spares=Trait.SUPERSEDED,
 )
 PURGE: Final = BulkAction("purge", Purge, TERMINAL_STATES, {Result.PURGED}, {Result.NOT_PURGEABLE})
 RERUN: Final = BulkAction(
@@ -121,7 +134,12 @@ RERUN: Final = BulkAction(
 ACTIONS: Final = {action.name: action for action in (CANCEL, REQUEUE, RERUN, PURGE)}
 """The actions that the monitor offers."""
 REVIVE: Final = BulkAction(
-    "revive", Revive, frozenset({JobState.CANCELLED}), {Result.REVIVED}, {Result.NOT_REVIVABLE}
+    "revive",
+    Revive,
+    frozenset({JobState.CANCELLED}),
+    {Result.REVIVED},
+    {Result.NOT_REVIVABLE},
+    spares=Trait.SUPERSEDED,
 )
 RESCHEDULE: Final = BulkAction(
     "reschedule", Reschedule, WAITING_STATES, {Result.RESCHEDULED}, {Result.NOT_RESCHEDULABLE}

@@ -145,8 +145,12 @@ class BulkRun:
         while limit is None or seen < limit:
             size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
             page = await self._page(filters, size, selection.cursor)
-            seen += len(page.jobs)
-            jobs = selection.select(page)
+            jobs, spared = await self.access.spare(action, page.jobs)
+            seen += len(jobs)  # spared jobs stay in the list, so they would use up the limit of every repeat
+            jobs = selection.select(JobPage(jobs, page.after))
+            self._total = replace(
+                self._total, spared=self._total.spared + sum(map(selection.reaches, spared))
+            )
             if not self.dry_run:
                 held |= {job.job_id: job for job in jobs if action.waits_for_list(job)}
             jobs = [job for job in jobs if job.job_id not in held]
@@ -233,6 +237,10 @@ class _Selection:
         self.cursor = page.after
         return page.jobs
 
+    def reaches(self, _: JobSummary, /) -> bool:
+        """Whether a job is in the part of the list that the action goes through."""
+        return True
+
     def complete(self, total: BulkResult) -> BulkResult:
         """The result after that page, with what only the selection knows."""
         return replace(total, after=self.cursor)
@@ -276,8 +284,11 @@ class _Confirmed(_Selection):
         self.found = 0 if continued is None else int(continued[1])
         self._newer = 0
 
+    def reaches(self, job: JobSummary, /) -> bool:
+        return self._snapshot.reaches(job, self._order)
+
     def select(self, page: JobPage) -> list[JobSummary]:
-        reached = [job for job in page.jobs if self._snapshot.reaches(job, self._order)]
+        reached = list(filter(self.reaches, page.jobs))
         self.cursor = page.after if len(reached) == len(page.jobs) else None
         jobs = list(filter(self._snapshot.is_unchanged, reached))
         self.found += len(jobs)

@@ -26,6 +26,7 @@ from tidelog.client.lists.list_access import ListAccess
 from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import LIVE_STATES, JobState
+from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import MAX_PAGE, read_cursor, write_cursor
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
 
@@ -51,6 +52,7 @@ class _Place:
         newer: how many jobs this sweep, or the stages before the first sweep, have not selected.
         has_sent: whether this stage has sent a command.
         is_ahead: whether the last page has cancelled jobs of later pages, which Postgres must show first.
+        spared: as `newer`, for the undos.
     """
 
     snapshot: str = ""
@@ -61,6 +63,7 @@ class _Place:
     newer: int = 0
     has_sent: bool = False
     is_ahead: bool = False
+    spared: int = 0
 
 
 class Cancellation:
@@ -106,7 +109,11 @@ class Cancellation:
     def resume(self, after: str, known: BulkSnapshot | None) -> None:
         """Continue at the `after` of a result. Raises `InvalidQuery` if that belongs to other filters."""
         types = tuple(map(type, astuple(self._place)))
-        place = _Place(*cast("list[Any]", read_cursor(after[1:], self._timeless, types)))
+        try:
+            values = read_cursor(after[1:], self._timeless, types[:-1])  # 0.9.0 did not write `spared`
+        except InvalidQuery:
+            values = read_cursor(after[1:], self._timeless, types)
+        place = _Place(*cast("list[Any]", values))
         first = BulkSnapshot.read(place.snapshot, CANCEL.name, self._filters)
         self.begin(msgspec.structs.replace(known or first, start=first.start))
         self._place = replace(place, is_confirmed=place.is_confirmed or known is not None)
@@ -126,6 +133,7 @@ class Cancellation:
             size = left if 0 < left < MAX_PAGE else MAX_PAGE
             page = await model.page(stage, limit=size, after=place.cursor or None)
             found = self._in_reach(page.jobs, asks_again=not is_sweep and self._snapshot is not None)
+            found, undos = await self._access.spare(CANCEL, found)
             if found and left <= 0:  # only now is it known that another call is needed
                 yield self._result(total, is_last=False)
                 return
@@ -139,7 +147,8 @@ class Cancellation:
                     total = await self._send(total, jobs)
                     yield self._result(total, is_last=False)
             if fits:  # otherwise the next call reads this page again
-                left -= len(page.jobs) - len(selected)
+                left -= len(page.jobs) - len(selected) - len(undos)
+                place.spared += len(undos)
                 place.newer += len(found) - len(selected)
                 place.cursor = page.after or ""
                 if page.after is None and not await self._next_stage():
@@ -155,7 +164,7 @@ class Cancellation:
         if sweeps >= 0:
             if not await self._catch_up():
                 return False
-            place.newer = 0
+            place.newer = place.spared = 0
         place.stage, place.has_sent = place.stage + 1, False
         return True
 
@@ -206,7 +215,8 @@ class Cancellation:
             return []
         await self._catch_up()
         found = await (await self._access.reads.model()).among(self._filters, job_ids)
-        return await self._selected(self._in_reach(found))
+        found, _ = await self._access.spare(CANCEL, self._in_reach(found))
+        return await self._selected(found)
 
     async def _waves(self, jobs: list[JobSummary], stage: JobFilter) -> list[list[JobSummary]]:
         """Some jobs, and the selected ones that wait for them, in the order of their cancels."""
@@ -252,7 +262,9 @@ class Cancellation:
             return replace(total, after=CURSOR_MARK + write_cursor(astuple(place), self._timeless))
         counted = 0 if self._snapshot is None else self._snapshot.count or 0
         missing = max(counted - place.reported, 0)
-        return replace(total, after=None, newer=place.newer, changed=total.changed + missing)
+        return replace(
+            total, after=None, newer=place.newer, spared=place.spared, changed=total.changed + missing
+        )
 
 
 def in_waves(job_ids: Iterable[JobId], waiters: Mapping[JobId, Sequence[JobId]]) -> list[list[JobId]]:

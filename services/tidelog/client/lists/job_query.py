@@ -126,8 +126,8 @@ class JobList:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
 
         A job is cancelled before those that it waits for, so that their end does not start it. Jobs that are
-        retried meanwhile are cancelled too, but those that arrive are not. It is safe to repeat the call,
-        even after an error or a crash.
+        retried meanwhile are cancelled too, but those that arrive are not. Undos are left alone, so it is
+        safe to repeat the call, even after an error or a crash.
 
         Args:
             actor: who does it. Stored as the jobs' terminal cause.
@@ -153,7 +153,8 @@ class JobList:
     async def requeue(self, *, oldest_first: bool = False, **options: Unpack[BulkOptions]) -> BulkResult:
         """Requeue all dead-lettered and quarantined jobs of the list. Options and errors as for `cancel`.
 
-        Within a call, the jobs of an order key are requeued in the order in which they were enqueued.
+        Within a call, the jobs of an order key are requeued in the order in which they were enqueued. A job
+        with `on_conflict="replace"` is left alone if a newer job has had its unique key.
 
         Args:
             oldest_first: `limit` and `after` begin with the job that has ended first. Use it to keep the
@@ -164,7 +165,8 @@ class JobList:
     async def revive(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Revive all jobs of the list that a failed parent or batch member has cancelled, parents first.
 
-        Requeue the jobs that failed beforehand. Options and errors as for `cancel`.
+        Requeue the jobs that failed beforehand. It spares the same jobs as `requeue`. Options and errors as
+        for `cancel`.
         """
         return await self._apply(REVIVE, **options)
 

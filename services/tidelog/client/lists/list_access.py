@@ -44,6 +44,15 @@ class ListAccess:
         found = await (await self.reads.current(self.partition, self.timeout)).positions()
         return {each: position.sequence for each, position in found.items() if self.partition in {None, each}}
 
+    async def spare(
+        self, action: BulkAction, jobs: list[JobSummary]
+    ) -> tuple[list[JobSummary], list[JobSummary]]:
+        """Split jobs into those that an action may touch, and those that it leaves alone."""
+        if action.spares is None:
+            return jobs, []
+        ids = await (await self.reads.model()).having(action.spares, [job.job_id for job in jobs])
+        return [job for job in jobs if job.job_id not in ids], [job for job in jobs if job.job_id in ids]
+
     async def send(
         self, action: BulkAction, jobs: Sequence[JobSummary], actor: str | None, prefix: str, **fields: Json
     ) -> list[Result]:

@@ -20,7 +20,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, narrow
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import in_waves
-from tidelog.explain.bulk_warnings import bulk_warnings
+from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
 from tidelog.monitor.pages.job_list import (
@@ -42,7 +42,7 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Reply, Result
 from tidelog_projections.read import jobs
-from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobTab
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -68,7 +68,7 @@ class BulkProgress:
     Attributes:
         total: how many jobs there were at the beginning.
         snapshot: which jobs these were.
-        done, changed, refused, newer: how many there were so far, as in a `BulkResult`.
+        done, changed, refused, newer, spared: how many there were so far, as in a `BulkResult`.
         after: where to continue. Empty at the beginning.
         bulk_id: the ids of all commands begin with it.
         generation: the generation of the copies that a rerun creates.
@@ -80,6 +80,7 @@ class BulkProgress:
     changed: int = 0
     refused: int = 0
     newer: int = 0
+    spared: int = 0
     after: str = ""
     bulk_id: str = ""
     generation: int = 1
@@ -87,7 +88,8 @@ class BulkProgress:
     @classmethod
     def read(cls, form: Mapping[str, str]) -> BulkProgress:
         """The progress in a form. Raises `Problem`."""
-        texts = {name: form.get(name, "") for name in ("total", "done", "changed", "refused", "newer")}
+        counts = ("total", "done", "changed", "refused", "newer", "spared")
+        texts = {name: form.get(name, "") for name in counts}
         texts["generation"] = form.get("generation") or "1"
         if not form.get("snapshot") or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
             raise Problem(422, "This form is damaged. Open the page again.")
@@ -138,13 +140,22 @@ def _declare(kind: str, bulk: BulkAction) -> None:
         projection = await page.connections.projection()
         positions = {each: position.sequence for each, position in (await projection.positions()).items()}
         count = await projection.read(jobs.count, filters)
-        snapshot = BulkSnapshot.take(kind, filters, positions, count=count.number if count.is_exact else None)
+        spared = (
+            JobCount(0) if bulk.spares is None else await count_if_known(projection, filters, bulk.spares)
+        )
+        count = replace(count, number=max(count.number - spared.number, 0)) if count.is_exact else count
+        is_exact = count.is_exact and spared.is_exact
+        snapshot = BulkSnapshot.take(kind, filters, positions, count=count.number if is_exact else None)
         examples = (
             await projection.read(jobs.page, replace(filters, order=JobOrder.LATEST), limit=_MAX_EXAMPLES)
         ).jobs
+        if bulk.spares is not None:
+            hidden = await projection.having(bulk.spares, [job.job_id for job in examples])
+            examples = [job for job in examples if job.job_id not in hidden]
         return {
             "verb": _VERBS[kind],
             "count": count,
+            "spared": spared.number and spared_note(kind, spared.number),
             "filters": await _in_words(page),
             "examples": examples,
             "arguments": arguments_of(page, examples),
@@ -186,12 +197,14 @@ def _declare(kind: str, bulk: BulkAction) -> None:
                     changed=progress.changed + result.changed,
                     refused=progress.refused + result.refused,
                     newer=progress.newer + result.newer,
+                    spared=progress.spared + result.spared,
                     after=result.after or "",
                 )
         variables = {
             "verb": _VERBS[kind],
             "filters": await _in_words(page),
             "progress": progress,
+            "spared": progress.spared and spared_note(kind, progress.spared),
             "is_confirmed": True,
             "is_running": is_running,
             "error": error,
@@ -251,6 +264,8 @@ async def run_for_ticked(page: Page) -> Response:
             commands[JobId(job_id)] = await prepare_rerun(page.connections, page.visit.access, job_id)
         except InvalidCommand:
             impossible += 1
+    spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
+    commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
     replies = await _send_in_order(page, bulk, commands)
     results = Counter(reply.result for reply in replies)
     done = sum(results[result] for result in bulk.done)
@@ -264,6 +279,8 @@ async def run_for_ticked(page: Page) -> Response:
         notice += f" {results[Result.DUPLICATE]} had a copy already."
     if refused := impossible + len(replies) - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
         notice += f" {refused} could not be {_PAST[kind]} in their state."
+    if spared:
+        notice += f" {spared_note(kind, len(spared))}"
     newest = {reply.partition: reply.sequence for reply in sorted(replies, key=lambda reply: reply.sequence)}
     await asyncio.gather(*(page.connections.catch_up(*position) for position in newest.items()))
     return page.back(notice)

@@ -1,0 +1,176 @@
+"""A repair by filter stops no undo, and brings back no older change of a debounce."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tidelog import App, CancelJob, Retry, StrictContext
+from tidelog.client.lists.cancelling import CURSOR_MARK
+from tidelog.testing import Harness, SyncHarness, WorkerSettings
+from tidelog_projections.postgres.paging import read_cursor, write_cursor
+from tidelog_projections.read.jobs import JobFilter
+
+# ruff: noqa: S311  the cases are seeded
+
+app = App(edition=2)
+QUEUES = ("a", "b", "c")
+down, charged, refunded, prices = set(), [], [], {}
+
+
+@app.on_enqueue
+def tag_with_customer():
+    return {"customer": "42"}
+
+
+@app.job("transfer", queue="c", retry=Retry(max_attempts=1_000, delays=[5]))
+async def transfer(number: int) -> None:
+    if "bank" in down:
+        raise ConnectionError("the bank does not answer")
+    refunded.append(number)
+
+
+@app.job("refund", queue="b")
+async def refund(ctx: StrictContext, number: int) -> None:
+    await ctx.call("transfer", transfer.job(number))
+
+
+@app.job("ship", queue="b")
+async def ship(ctx: StrictContext) -> None:
+    await ctx.wait_for("packed")
+
+
+@app.job("order", queue="a")
+async def order(ctx: StrictContext, number: int, *, gives_up: bool = False, call: str = "ship") -> None:
+    await ctx.on_cancel("charge", (refund if number % 2 else transfer).job(number))
+    await ctx.step("charge", charged.append, number)
+    if gives_up:
+        raise CancelJob("sold out")
+    await ctx.call(call, ship.job())
+
+
+@app.job("push", queue="a", retry=Retry(max_attempts=1))
+async def push(product: str, price: int) -> None:
+    if "shop" in down:
+        raise ConnectionError("the shop does not answer")
+    prices[product] = price
+
+
+def change(product, price, **options):
+    return {"job": push.job(product, price), "unique_key": product, "on_conflict": "replace"} | options
+
+
+async def enqueue(h, job, **options):
+    job_id = await h.enqueue(job, **options)
+    await h.advance(1)
+    return job_id
+
+
+@pytest.fixture(autouse=True)
+def outage(monkeypatch):
+    for each in (charged, refunded, prices):
+        each.clear()
+    down.update(("bank", "shop"))
+    for module in ("cancelling", "bulk_run"):
+        monkeypatch.setattr(f"tidelog.client.lists.{module}.MAX_PAGE", 4)
+
+
+@pytest.fixture
+async def h():
+    async with Harness(app, partitions=3, worker=WorkerSettings(queues=QUEUES)) as harness:
+        yield harness
+
+
+async def in_calls(action, **options):
+    results = [await action(**options)]
+    while results[-1].after is not None:
+        results.append(await action(after=results[-1].after, **options))
+    return {name: sum(getattr(each, name) for each in results) for name in ("done", "changed", "spared")}
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_repeated_repairs_refund_every_charge_and_leave_the_newest_prices(h, seed):
+    choose, newest = random.Random(seed), {}
+    for number in range(30):
+        if choose.random() < 0.3:
+            await enqueue(h, order.job(number, gives_up=choose.random() < 0.3))
+            continue
+        product = choose.choice("uvwxyz")
+        newest[product] = number
+        (down.discard if choose.random() < 0.2 else down.add)("shop")
+        parents = [await enqueue(h, push.job("parent", 0), queue="c")] if choose.random() < 0.3 else []
+        await enqueue(h, **change(product, number, parents=parents))
+    down.discard("shop")
+    jobs = h.client.jobs(tags=[{"customer": "42"}])
+    for name in ("cancel", "cancel", "requeue", "revive", "requeue", "revive"):
+        action, options = getattr(jobs, name), {}
+        if name == "requeue":
+            options["oldest_first"] = choose.random() < 0.5
+        if choose.random() < 0.5:
+            options["snapshot"] = (await action(dry_run=True, **options)).snapshot
+        await in_calls(action, limit=choose.choice([None, 1, 3]), **options)
+        await h.advance(choose.choice([0, 1, 6]))
+    down.clear()
+    await h.advance(30)
+    assert sorted(refunded) == charged
+    assert {job.wire_name for job in h.jobs(state="Cancelled")} <= {"order", "ship", "push"}
+    assert {product: prices[product] for product in newest} == newest
+
+
+@pytest.mark.parametrize("limit", [None, 1])
+async def test_a_cancel_counts_undos_and_their_children_and_takes_the_other_jobs(h, limit):
+    for number in range(4):
+        await enqueue(h, order.job(number, gives_up=True))
+    other = await enqueue(h, ship.job())
+    jobs = h.client.jobs(queue="b")
+    tried = await jobs.cancel(dry_run=True)
+    assert (tried.matched, tried.spared) == (1, 2)
+    done = await in_calls(jobs.cancel, snapshot=tried.snapshot, limit=limit)
+    assert done == {"done": 1, "changed": 0, "spared": 2}
+    assert await in_calls(h.client.jobs(queue="c").cancel) == {"done": 0, "changed": 0, "spared": 4}
+    assert [job.job_id for job in h.jobs(state="Cancelled")] == [other]
+
+
+async def test_an_undo_is_stopped_by_its_id_and_a_call_that_is_only_named_like_one_by_a_filter(h):
+    saga = await enqueue(h, order.job(0, gives_up=True))
+    await enqueue(h, order.job(2, call="undo:ship"))
+    assert (await h.client.jobs(wire_name="ship").cancel()).done == 1
+    await h.cancel(h.jobs(wire_name="transfer")[0].job_id)
+    await h.advance(1)
+    assert h.job(saga).state == "DeadLettered"
+
+
+def test_only_the_older_changes_of_a_debounce_are_spared_and_an_id_requeues_them():
+    with SyncHarness(app, worker=WorkerSettings(queues=QUEUES)) as h:
+        ids = []
+        for options in (
+            change("locked", 1, on_conflict="reject"),
+            change("elsewhere", 1, unique_key="hat", queue="b"),
+            change("hat", 1, on_conflict="replace_half_done"),
+            change("hat", 2),
+        ):
+            ids.append(h.enqueue(options.pop("job"), **options))
+            h.advance(1)
+        down.clear()
+        h.enqueue(push.job("hat", 3), unique_key="hat")
+        h.enqueue(push.job("locked", 2), unique_key="locked")
+        h.advance(1)
+        tried = h.client.jobs().requeue(dry_run=True)
+        assert (tried.matched, tried.spared) == (2, 2)
+        assert [h.client.jobs().requeue(limit=1).done for _ in range(3)] == [1, 1, 0]
+        h.advance(1)
+        assert prices == {"hat": 3, "locked": 1, "elsewhere": 1}
+        h.requeue(ids[2])
+        h.advance(1)
+        assert prices["hat"] == 1
+
+
+async def test_a_cancel_continues_at_a_cursor_that_has_no_count_of_undos(h):
+    """Release 0.9.0 returned such cursors."""
+    await h.enqueue_many([ship.job() for _ in range(3)])
+    after = (await h.client.jobs(states=["Scheduled"]).cancel(limit=1)).after
+    filters = JobFilter(states=("Scheduled",))
+    *older, _ = read_cursor(after[1:], filters, (str, bool, int, int, str, int, bool, bool, int))
+    after = CURSOR_MARK + write_cursor(tuple(older), filters)
+    assert (await h.client.jobs(states=["Scheduled"]).cancel(after=after)).done == 2
