@@ -253,11 +253,17 @@ class Projection:
         """The jobs that wait for each of some jobs, and those that wait for these in turn."""
         return await self.read(cancels.waiters, job_ids, only_callers=only_callers)
 
+    async def children(self, job_ids: Collection[JobId]) -> set[JobId]:
+        """The children of some jobs that have not ended, and their children in turn."""
+        return await self.read(cancels.children, job_ids)
+
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool, unless_begun: bool = False
     ) -> dict[JobId, JobState]:
         """The state of each job at a sequence, unless an operator has changed the job since."""
-        return await self.read(cancels.earlier_states, sequences, unless_tagged=unless_tagged)
+        return await self.read(
+            cancels.earlier_states, sequences, unless_tagged=unless_tagged, unless_begun=unless_begun
+        )
 
     async def members(self, batch: JobRecord, *, after: Sequence = NO_SEQUENCE) -> list[JobRecord]:
         """The next members of a batch in the order of their enqueues, at most 500.

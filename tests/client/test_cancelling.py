@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+from copy import deepcopy
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -62,6 +64,19 @@ async def polls(ctx: StrictContext, queue: str) -> None:
             await ctx.sleep(f"poll-{number}", 5)
 
     await ctx.gather(call(), poll())
+
+
+@app.job("naps")
+async def naps(ctx: JobContext) -> None:
+    started.append(ctx.job_id)
+    await asyncio.sleep(1)
+
+
+@app.job("pays")
+async def pays(ctx: StrictContext) -> None:
+    await ctx.step("charge", str)
+    for number in range(100):
+        await ctx.sleep(f"poll-{number}", 5)
 
 
 @app.job("runs")
@@ -283,6 +298,73 @@ async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog, is
         monkeypatch.setattr(Reads, "catch_up", catch_up)
         assert (await h.client.jobs().cancel()).done == 6
         assert "Postgres is behind" in caplog.text
+
+
+@pytest.mark.parametrize("limit", [1, 2, 7])
+async def test_a_cancel_in_calls_finishes_while_the_tables_stand_still(monkeypatch, limit):
+    async def catch_up(*_):
+        if len(live(h)) < 12:
+            raise ProjectionBehind(0, 1)
+        return 1
+
+    async with Harness(app) as h:
+        for _ in range(3):
+            ids = []
+            for delay in range(4, 0, -1):
+                ids.append(await h.enqueue(waits.job(), delay=delay, parents=ids[-1:], mode="OnAnyTerminal"))
+        model = await h.client.reads.model()
+        stale = deepcopy(model._engine.current_ledger())  # noqa: SLF001
+        monkeypatch.setattr(model, "_engine", SimpleNamespace(ledger=stale, current_ledger=lambda: stale))
+        monkeypatch.setattr(Reads, "catch_up", catch_up)
+        done, after = [], None
+        while (after or not done) and len(done) < 20:
+            result = await h.client.jobs().cancel(limit=limit, after=after)
+            done, after = [*done, result.done], result.after
+        assert (sum(done), max(done), after, live(h)) == (12, limit, None, set())
+        assert not [event for event in h.transitions() if event.TYPE == "released"]
+
+
+@pytest.mark.parametrize("way", ["list", "workflow"])
+async def test_chains_that_each_stay_in_a_partition_stop_without_a_round_trip_for_each_job(monkeypatch, way):
+    async def while_workers_advance(*arguments, **options):
+        await h.advance(1)
+        return await send(*arguments, **options)
+
+    monkeypatch.undo()
+    async with Harness(app, partitions=3, worker=WorkerSettings(queues=QUEUES)) as h:
+        for queue in QUEUES:
+            chain = []
+            for _ in range(20):
+                chain.append(await h.enqueue(naps.job(), queue=queue, parents=chain[-1:], workflow_id="flow"))
+        send = Dispatcher.control_all
+        monkeypatch.setattr(Dispatcher, "control_all", while_workers_advance)
+        await (h.client.jobs().cancel() if way == "list" else h.cancel_workflow("flow"))
+        await h.advance(60)
+        assert len(started) <= 3 * len(QUEUES)
+        assert not live(h)
+
+
+async def test_a_snapshot_spares_a_job_that_has_become_half_done_but_follows_one_that_was():
+    async with Harness(app) as h:
+        await h.enqueue(pays.job())
+        await h.enqueue(fails.job(), delay=3)
+        paid = await h.enqueue(pays.job(), delay=3)
+        await h.advance(1)
+        snapshot = (await h.client.jobs().cancel(dry_run=True)).snapshot
+        await h.advance(7)
+        assert await cancel_in_calls(h.client.jobs(), snapshot=snapshot) == [2, 1, 1]
+        assert live(h) == {paid}
+
+
+@pytest.mark.parametrize("limit", [None, 3, 4, 7])
+@pytest.mark.parametrize("is_confirmed", [False, True])
+async def test_children_that_end_with_their_callers_count_as_cancelled(limit, is_confirmed):
+    async with Harness(app, partitions=3, worker=WorkerSettings(queues=QUEUES)) as h:
+        for number in range(9):
+            await h.enqueue(calls.job(QUEUES[number % 3], None, 1), queue="a")
+        await h.advance(1)
+        snapshot = (await h.client.jobs().cancel(dry_run=True)).snapshot if is_confirmed else None
+        assert await cancel_in_calls(h.client.jobs(), limit=limit, snapshot=snapshot) == [27, 0, 0]
 
 
 def test_a_long_chain_is_cancelled_from_its_end(monkeypatch):

@@ -132,6 +132,13 @@ async def test_a_cancel_counts_undos_and_their_children_and_takes_the_other_jobs
     assert [job.job_id for job in h.jobs(state="Cancelled")] == [other]
 
 
+async def test_a_cancel_in_calls_counts_each_saga_and_its_child_once(h):
+    for number in range(5):
+        await enqueue(h, order.job(number))
+    done = await in_calls(h.client.jobs().cancel, limit=2)
+    assert (done["done"], done["changed"]) == (10, 0)
+
+
 async def test_an_undo_is_stopped_by_its_id_and_a_call_that_is_only_named_like_one_by_a_filter(h):
     saga = await enqueue(h, order.job(0, gives_up=True))
     await enqueue(h, order.job(2, call="undo:ship"))

@@ -10,6 +10,7 @@ from tests.projections.story import Story, batch_of
 from tidelog_events.states import JobState
 from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.read import cancels
+from tidelog_projections.read.job_traits import Trait, having
 from tidelog_projections.read.jobs import JobFilter
 
 
@@ -59,6 +60,39 @@ async def test_earlier_states_leave_out_the_jobs_that_were_changed_or_tagged(pro
     assert await projection.earlier_states(then, unless_tagged=True) == (second if "new" in added else both)
     now = {"q/head": story.events[-1].sequence}
     assert await projection.earlier_states(now, unless_tagged=True) == {"q/head": "Scheduled"}
+
+
+async def test_a_job_that_has_begun_since_is_left_out_if_the_role_can_see_its_steps(
+    projection, tables, caplog
+):
+    def attempt(job_id):
+        story.pass_time(1)
+        story.claim("q")
+        story.pass_time(1)
+        story.do("record_step", job_id=job_id, worker_id="worker-1", attempt=1, name="charge", value=1)
+        story.report(job_id, "Failure", error="no answer")
+
+    story, role, connection = Story(), f"role_{uuid4().hex}", tables.connection
+    for key in ("before", "since", "never"):
+        story.enqueue(f"q/{key}", retry={"delays": [3_600]})
+    attempt("q/before")
+    then = dict.fromkeys(["q/before", "q/since", "q/never"], story.events[-1].sequence)
+    attempt("q/since")
+    await projection.apply(batch_of(story.take()))
+    options = {"unless_tagged": False, "unless_begun": True}
+    assert (await projection.earlier_states(then, **options)).keys() == {"q/before", "q/never"}
+    await connection.execute(
+        f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA tidelog TO {role};"
+        f" GRANT SELECT ON job_transitions, audit TO {role};"
+        f" GRANT SELECT (job_id, tagged_sequence) ON jobs TO {role}; SET ROLE {role}"
+    )
+    try:
+        assert (await cancels.earlier_states(connection, then, **options)).keys() == then.keys()
+        assert await cancels.children(connection, then) == await having(connection, Trait.UNDO, then) == set()
+        assert "jobs that have begun" in caplog.text
+        assert "spares no undos" in caplog.text
+    finally:
+        await connection.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 @pytest.mark.parametrize("hidden", ["by grants", "by row security"])

@@ -4,9 +4,10 @@
 |---|---|
 | `among` | those of some jobs that match a filter |
 | `waiters` | the jobs that the end of some jobs could start |
+| `children` | the jobs that some jobs wait for in calls |
 | `earlier_states` | the states of jobs at a snapshot |
 
-A role may cancel with only the rights to list jobs. So without further rights, the last two find nothing.
+A role may cancel with only the rights to list jobs. So without further rights, the last three find nothing.
 """
 
 from __future__ import annotations
@@ -64,15 +65,30 @@ WITH RECURSIVE edge (job_id, waiter) AS (
 )
 SELECT job_id, array_agg(waiter) FROM edge WHERE job_id IS NOT NULL GROUP BY job_id
 """
+_CHILDREN: Final = """
+WITH RECURSIVE tree (job_id, is_child) AS (
+    SELECT unnest($1::text[]) COLLATE "C", false
+    UNION
+    SELECT s.job_id, true FROM tree t, LATERAL (
+        SELECT child ->> 'job_id' COLLATE "C" AS job_id FROM tidelog.job_steps
+        WHERE job_id = t.job_id AND kind = 'Call' OFFSET 0
+    ) s WHERE (SELECT terminal_at IS NULL FROM tidelog.jobs WHERE job_id = s.job_id)
+)
+SELECT job_id FROM tree WHERE is_child
+"""
 _EARLIER_STATES: Final = f"""
 SELECT m.job_id, t.state FROM unnest($1::text[], $2::bigint[]) AS m (job_id, sequence), LATERAL (
-    SELECT state FROM tidelog.job_transitions WHERE job_id = m.job_id AND sequence <= m.sequence
+    SELECT state, ordinal FROM tidelog.job_transitions WHERE job_id = m.job_id AND sequence <= m.sequence
     ORDER BY ordinal DESC LIMIT 1
 ) t
 WHERE {READABLE_AUDIT} = {Readable.ALL}
     AND NOT EXISTS (SELECT FROM tidelog.audit WHERE target = m.job_id AND sequence > m.sequence OFFSET 0)
     AND ($3 AND (SELECT tagged_sequence FROM tidelog.jobs WHERE job_id = m.job_id) > m.sequence) IS NOT TRUE
 """
+_NOT_BEGUN_SINCE: Final = """AND (
+    (SELECT min(at) FROM tidelog.job_steps WHERE job_id = m.job_id AND kind IN ('Step', 'Call'))
+    > (SELECT at FROM tidelog.job_transitions WHERE job_id = m.job_id AND ordinal = t.ordinal)
+) IS NOT TRUE"""
 
 
 async def among(connection: Connection, filters: JobFilter, job_ids: Collection[JobId]) -> list[JobSummary]:
@@ -106,17 +122,37 @@ async def waiters(
     return {row[0]: row[1] for row in rows}
 
 
+async def children(connection: Connection, job_ids: Collection[JobId]) -> set[JobId]:
+    """The children of some jobs that have not ended, and their children in turn."""
+    try:
+        return {row[0] for row in await connection.fetch(_CHILDREN, list(job_ids))}
+    except InsufficientPrivilegeError:
+        return set()
+
+
 async def earlier_states(
-    connection: Connection, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
+    connection: Connection,
+    sequences: Mapping[JobId, Sequence],
+    *,
+    unless_tagged: bool,
+    unless_begun: bool = False,
 ) -> dict[JobId, JobState]:
     """The state of each job at a sequence of its partition, if its history goes back so far.
 
     Jobs that an operator has changed since are left out. With `unless_tagged`, so are those with a new tag.
+    With `unless_begun`, so are those that were not half done at their last transition before the sequence,
+    and are now.
     """
+    query = _EARLIER_STATES + _NOT_BEGUN_SINCE if unless_begun else _EARLIER_STATES
     try:
-        rows = await connection.fetch(
-            _EARLIER_STATES, list(sequences), list(sequences.values()), unless_tagged
+        rows = await connection.fetch(query, list(sequences), list(sequences.values()), unless_tagged)
+    except InsufficientPrivilegeError as error:
+        found = (
+            await earlier_states(connection, sequences, unless_tagged=unless_tagged) if unless_begun else {}
         )
-    except InsufficientPrivilegeError:
-        return {}
+        if found:
+            _logger.warning(
+                "This cancel may take jobs that have begun (%s). Grant the role SELECT there.", error
+            )
+        return found
     return {row["job_id"]: JobState(row["state"]) for row in rows}

@@ -81,8 +81,12 @@ class ReadModel(Protocol):
         """The jobs that wait for each of some jobs, and those that wait for these in turn."""
         ...
 
+    async def children(self, job_ids: Collection[JobId]) -> set[JobId]:
+        """The children of some jobs that have not ended, and their children in turn."""
+        ...
+
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool, unless_begun: bool
     ) -> Mapping[JobId, JobState]:
         """The state of each job at a sequence, unless an operator has changed the job since."""
         ...

@@ -34,8 +34,8 @@ from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply, Reply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.steps import StepRecord
-from tidelog_events.transitions import JobEvent, JobTransition, Leased
+from tidelog_events.steps import OWN_KINDS, StepRecord
+from tidelog_events.transitions import JobEvent, JobTransition, Leased, StepRecorded
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.errors import InvalidQuery
@@ -272,17 +272,32 @@ class VirtualReadModel:
                         found[awaited].append(job_id)
         return found
 
+    async def children(self, job_ids: Collection[JobId]) -> set[JobId]:
+        live = (job for job in self._engine.current_ledger().jobs() if not job.state.is_terminal)
+        found: set[JobId] = set()
+        for job in live:  # a caller comes before its children
+            if job.caller and (job.caller.job_id in found or job.caller.job_id in job_ids):
+                found.add(job.job_id)
+        return found
+
     async def earlier_states(
-        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool
+        self, sequences: Mapping[JobId, Sequence], *, unless_tagged: bool, unless_begun: bool
     ) -> dict[JobId, JobState]:
         states: dict[JobId, JobState] = {}
+        begun: set[JobId] = set()
+        were_begun: set[JobId] = set()
         for event in self._engine.current_ledger().events:
             if isinstance(event, JobEvent) and event.job_id in sequences:
+                if unless_begun and isinstance(event, StepRecorded) and event.kind in OWN_KINDS:
+                    begun.add(event.job_id)
                 if event.sequence <= sequences[event.job_id]:
                     states[event.job_id] = event.state
+                    if isinstance(event, JobTransition) and event.job_id in begun:
+                        were_begun.add(event.job_id)
                 elif is_audited(event) or (unless_tagged and fails_with_new_tag(event)):
                     states.pop(event.job_id, None)
-        return states
+        begun -= were_begun
+        return {job_id: state for job_id, state in states.items() if job_id not in begun}
 
     async def positions(self) -> dict[Partition, ProjectionPosition]:
         last = {event.partition: event.sequence for event in self._engine.ledger.events}

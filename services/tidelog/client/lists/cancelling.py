@@ -2,7 +2,8 @@
 
 The end of a job starts those that wait for it. So the stages of a cancel go through the AwaitingParent jobs,
 then the Scheduled ones, and last those that hold a worker or a limit. Within a page, a job comes after all
-selected jobs that wait for it, wherever these are in the list.
+selected jobs that wait for it, wherever these are in the list. A caller brings its children along, because
+its end would take them out of the list uncounted.
 
 A job that runs or fails moves within the list, past the cursor. So the last stages are sweeps over what is
 left, until one finds nothing to cancel. They begin with the earliest job, since jobs mostly move forward.
@@ -15,6 +16,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from itertools import groupby
+from types import MappingProxyType
 from typing import Any, Final, cast
 
 import msgspec
@@ -23,6 +25,8 @@ from tidelog.client.errors import ProjectionBehind
 from tidelog.client.lists.bulk_actions import CANCEL, BulkResult, add_results
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.list_access import ListAccess
+from tidelog.client.reading import ReadModel
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import LIVE_STATES, JobState
@@ -122,31 +126,38 @@ class Cancellation:
         """Cancel until `limit` jobs were looked at. Yields the result so far, and at last the final one."""
         place, model = self._place, await self._access.reads.model()
         left = sys.maxsize if limit is None else limit
-        if place.is_ahead:  # otherwise each call could read the same cancelled jobs
-            await self._access.catch_up()
+        size = MAX_PAGE
         while True:
             if place.is_ahead:
                 await self._catch_up()
             is_sweep = place.stage not in range(len(self._states))
             stage = replace(self._filters, order=JobOrder.EARLIEST if is_sweep else JobOrder.LATEST)
             stage = stage if is_sweep else replace(stage, states=(self._states[place.stage],))
-            size = left if 0 < left < MAX_PAGE else MAX_PAGE
+            size = left if 0 < left < size else size
             page = await model.page(stage, limit=size, after=place.cursor or None)
             found = self._in_reach(page.jobs, asks_again=not is_sweep and self._snapshot is not None)
             found, undos = await self._access.spare(CANCEL, found)
             if found and left <= 0:  # only now is it known that another call is needed
-                yield self._result(total, is_last=False)
-                return
+                break
             selected = await self._selected(found)
             waves = await self._waves(selected, stage)
+            children = await self._children(waves)
+            waves = await self._waves(selected + children, stage) if children else waves
             needed = sum(map(len, waves))
-            fits, place.is_ahead = needed <= max(left, 0), needed > len(selected)
+            if children and needed > left:  # the limit should not part them from their callers
+                if size := len(selected) // 2:
+                    continue
+                if total.matched:
+                    break
+            size, place.is_ahead = MAX_PAGE, needed > len(selected)
             for wave in waves:
-                if jobs := wave[:left]:
-                    left -= len(jobs)
+                while jobs := wave[:left]:
+                    del wave[:left]
                     total = await self._send(total, jobs)
+                    # Stale tables show the jobs of earlier calls again, which must not use up each limit.
+                    left -= sum(not (self._is_behind and job.job_id in self._changed) for job in jobs)
                     yield self._result(total, is_last=False)
-            if fits:  # otherwise the next call reads this page again
+            if not any(waves):  # otherwise the next call reads this page again
                 left -= len(page.jobs) - len(selected) - len(undos)
                 place.spared += len(undos)
                 place.newer += len(found) - len(selected)
@@ -154,6 +165,7 @@ class Cancellation:
                 if page.after is None and not await self._next_stage():
                     yield self._result(total, is_last=True)
                     return
+        yield self._result(total, is_last=False)
 
     async def _next_stage(self) -> bool:
         """Go to the next stage. Returns False if there is none."""
@@ -187,10 +199,15 @@ class Cancellation:
         return [
             job
             for job in jobs
-            if (not job.cancel_requested or (asks_again and job.job_id not in self._stopping))
+            if (not job.cancel_requested or (asks_again and not self._may_have_stopped(job)))
             and (self._start is None or (job.at, job.job_id) < self._start)
             and (self._snapshot is None or self._snapshot.reaches(job, JobOrder.LATEST))
         ]
+
+    def _may_have_stopped(self, job: JobSummary) -> bool:
+        """Whether it may be this cancel that has asked a job to stop, in this call or an earlier one."""
+        is_touched = self._snapshot is not None and job.sequence > self._snapshot.position(job)
+        return job.job_id in self._stopping or (is_touched and self._place.reported > 0)
 
     async def _selected(self, jobs: list[JobSummary]) -> list[JobSummary]:
         """Of some jobs that match now, those that are known to have matched at the snapshot."""
@@ -206,7 +223,9 @@ class Cancellation:
         before: Mapping[JobId, JobState] = {}
         if moved and not (is_confirmed and any(unknown)):
             model = await self._access.reads.model()
-            before = await model.earlier_states(moved, unless_tagged=is_confirmed and bool(filters.any_tag))
+            before = await model.earlier_states(
+                moved, unless_tagged=is_confirmed and bool(filters.any_tag), unless_begun=is_confirmed
+            )
         return [job for job in old if job.job_id not in moved or before.get(job.job_id) in filters.states]
 
     async def _read_selected(self, job_ids: Collection[JobId]) -> list[JobSummary]:
@@ -218,6 +237,15 @@ class Cancellation:
         found, _ = await self._access.spare(CANCEL, self._in_reach(found))
         return await self._selected(found)
 
+    async def _children(self, waves: list[list[JobSummary]]) -> list[JobSummary]:
+        """The selected jobs that the engine ends together with these."""
+        callers = {job.job_id for wave in waves for job in wave if job.attempt}
+        return (
+            await self._read_selected(await (await self._access.reads.model()).children(callers))
+            if callers
+            else []
+        )
+
     async def _waves(self, jobs: list[JobSummary], stage: JobFilter) -> list[list[JobSummary]]:
         """Some jobs, and the selected ones that wait for them, in the order of their cancels."""
         if not jobs:
@@ -225,21 +253,24 @@ class Cancellation:
         by_id = {job.job_id: job for job in sorted(jobs, key=lambda job: STATE_ORDER.index(job.state))}
         model = await self._access.reads.model()
         waiters = await model.waiters(by_id, only_callers=JobState.AWAITING_PARENT not in stage.states)
-        order = in_waves(by_id, waiters)
-        others = [job_id for wave in order for job_id in wave if job_id not in by_id]
+        others = [job_id for wave in in_waves(by_id, waiters) for job_id in wave if job_id not in by_id]
         by_id |= {job.job_id: job for job in await self._read_selected(others)}
+        order = in_waves(by_id, waiters, by_id)
         return [[by_id[job_id] for job_id in wave if job_id in by_id] for wave in order]
 
     async def _send(self, total: BulkResult, jobs: list[JobSummary]) -> BulkResult:
         """Cancel jobs. Those that have changed are tried again at once, before the next wave wakes them."""
         self._place.has_sent = True
         for tries in range(1, _MAX_TRIES + 1):
-            changed = []
-            results = await self._access.send(CANCEL, jobs, self._actor, self._prefix)
-            decided = {}
-            for job, result in zip(jobs, results, strict=True):
+            sent = await self._access.send(CANCEL, jobs, self._actor, self._prefix)
+            results = {job.job_id: result for job, result in zip(jobs, sent, strict=True)}
+            changed = [job_id for job_id in results if results[job_id] is Result.CHANGED]
+            if is_current := changed and await self._catch_up():
+                results |= await ended_by_callers(await self._access.reads.model(), changed)
+            changed, decided = [], {}
+            for job in jobs:
                 self._changed.pop(job.job_id, None)
-                if result is Result.CHANGED:
+                if (result := results[job.job_id]) is Result.CHANGED:
                     changed.append(job.job_id)
                     continue
                 decided[job.job_id] = result
@@ -249,8 +280,7 @@ class Cancellation:
                     self._on_cancel(job)
             self._changed |= dict.fromkeys(changed, Result.CHANGED)
             total = add_results(total, CANCEL, decided, list(decided.values()))
-            may_try = changed and tries < _MAX_TRIES and await self._catch_up()
-            if not (jobs := await self._read_selected(changed) if may_try else []):
+            if not (jobs := await self._read_selected(changed) if is_current and tries < _MAX_TRIES else []):
                 break
             self._place.is_ahead = True
         return total
@@ -267,11 +297,32 @@ class Cancellation:
         )
 
 
-def in_waves(job_ids: Iterable[JobId], waiters: Mapping[JobId, Sequence[JobId]]) -> list[list[JobId]]:
-    """Some jobs and all that wait for them, each in a later wave than its waiters. A cycle is cut anywhere.
+async def ended_by_callers(model: ReadModel, job_ids: Collection[JobId]) -> dict[JobId, Result]:
+    """The results for those of some jobs that the cancel of their caller has reached before their own."""
+    return {
+        job.job_id: Result.CANCELLATION_REQUESTED if job.cancel_requested else Result.CANCELLED_IMMEDIATELY
+        for job in await model.among(JobFilter(), job_ids)
+        if job.cancel_requested or CancelCause.parse(job.terminal_cause).kind is CancelKind.CALLER_ENDED
+    }
 
+
+def in_waves(
+    job_ids: Iterable[JobId],
+    waiters: Mapping[JobId, Sequence[JobId]],
+    known: Mapping[JobId, JobSummary] = MappingProxyType({}),
+) -> list[list[JobId]]:
+    """Some jobs and all that wait for them, each after its waiters. A cycle is cut anywhere.
+
+    A job begins a new wave, unless its waiter is `known` to be AwaitingParent in the same partition. One
+    engine decides those in their order, and a round trip for each would let a running chain run on.
     It does not recurse, since chains may be long.
     """
+
+    def gap(waiter: JobSummary | None, job: JobSummary | None) -> bool:
+        return not (
+            waiter and job and waiter.state is JobState.AWAITING_PARENT and waiter.partition == job.partition
+        )
+
     numbers: dict[JobId, int] = {}
     entered: set[JobId] = set()
     stack = list(job_ids)[::-1]
@@ -279,7 +330,9 @@ def in_waves(job_ids: Iterable[JobId], waiters: Mapping[JobId, Sequence[JobId]])
         job_id = stack[-1]
         own = waiters.get(job_id, ())
         if job_id in entered:
-            after = (numbers[each] + 1 for each in own if each in numbers)
+            after = (
+                numbers[each] + gap(known.get(each), known.get(job_id)) for each in own if each in numbers
+            )
             numbers.setdefault(stack.pop(), max(after, default=0))
         else:
             entered.add(job_id)

@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections import Counter
 from dataclasses import dataclass, replace
+from itertools import starmap
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
@@ -19,7 +20,7 @@ from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, narrow
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
-from tidelog.client.lists.cancelling import in_waves
+from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
@@ -37,10 +38,11 @@ from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
 from tidelog.monitor.security.gate import require
 from tidelog.util.formatting import plural
+from tidelog_events import identity
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import JobId
+from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
-from tidelog_events.replies import Reply, Result
+from tidelog_events.replies import Result
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobTab
 
@@ -216,31 +218,38 @@ for _kind, _bulk in ACTIONS.items():
     _declare(_kind, _bulk)
 
 
-async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Command]) -> list[Reply]:
-    """Send the commands about ticked jobs, which the list shows with the latest first.
+async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Command]) -> list[Result]:
+    """Send the commands about ticked jobs, which the list shows with the latest first. Waits for the tables.
 
     A job is not cancelled if a changed one waits for it, because its end would start that one.
     """
-    waves = [list(commands)]
+    waves, projection = [list(commands)], await page.connections.projection()
     waiters: Mapping[JobId, Sequence[JobId]] = {}
     if bulk is CANCEL:
-        waiters = await (await page.connections.projection()).waiters(commands, only_callers=False)
+        waiters = await projection.waiters(commands, only_callers=False)
         waves = in_waves(commands, waiters)
     elif bulk.joins_lines:
-        found = await (await page.connections.projection()).among(JobFilter(), commands)
+        found = await projection.among(JobFilter(), commands)
         places = {job.job_id: job.enqueue_sequence for job in found}
         waves[0].sort(key=lambda job_id: places.get(job_id, 0))
-    client, replies = await page.connections.client(), []
+    client = await page.connections.client()
+    results: dict[JobId, Result] = {}
+    newest: dict[Partition, identity.Sequence] = {}
     left: set[JobId] = set()
     for wave in waves:
         left.update(each for each in wave if not left.isdisjoint(waiters.get(each, ())))
         sent = [each for each in wave if each in commands and each not in left]
         received = await asyncio.gather(*(client.execute(commands[each]) for each in sent))
-        left.update(
-            each for each, reply in zip(sent, received, strict=True) if reply.result is Result.CHANGED
-        )
-        replies += received
-    return replies
+        results |= {each: reply.result for each, reply in zip(sent, received, strict=True)}
+        newest |= {
+            reply.partition: reply.sequence for reply in sorted(received, key=lambda reply: reply.sequence)
+        }
+        if awaited := [each for each in sent if results[each] is Result.CHANGED and each in waiters]:
+            await asyncio.gather(*starmap(page.connections.catch_up, newest.items()))
+            results |= await ended_by_callers(projection, awaited)
+        left.update(each for each in sent if results[each] is Result.CHANGED)
+    await asyncio.gather(*starmap(page.connections.catch_up, newest.items()))
+    return list(results.values())
 
 
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
@@ -267,7 +276,7 @@ async def run_for_ticked(page: Page) -> Response:
     spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
     replies = await _send_in_order(page, bulk, commands)
-    results = Counter(reply.result for reply in replies)
+    results = Counter(replies)
     done = sum(results[result] for result in bulk.done)
     notice = f"{plural(done, 'job')} {_PAST[kind]}."
     if results[Result.CHANGED]:
@@ -281,6 +290,4 @@ async def run_for_ticked(page: Page) -> Response:
         notice += f" {refused} could not be {_PAST[kind]} in their state."
     if spared:
         notice += f" {spared_note(kind, len(spared))}"
-    newest = {reply.partition: reply.sequence for reply in sorted(replies, key=lambda reply: reply.sequence)}
-    await asyncio.gather(*(page.connections.catch_up(*position) for position in newest.items()))
     return page.back(notice)
