@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from tests.cli.running import Installation
+from tests.cli.running import Installation, wait_until
 
 from tidelog.client.lists.list_access import ListAccess
 
@@ -59,6 +59,46 @@ def test_an_interrupted_command_says_how_many_jobs_it_has_changed(running, monke
     monkeypatch.setattr("tidelog.client.lists.cancelling.MAX_PAGE", 2)
     done = running.run("cancel", "--queue", "interrupted")
     assert (done.exit_code, "Interrupted: 2 cancelled" in done.stderr) == (143, True)
+
+
+def test_a_purge_warns_of_the_jobs_that_it_starts_and_names_cancel_for_waiting_ones(running):
+    def warned(*filters):
+        return running.run("purge", *filters, "--dry-run").stderr
+
+    def enqueue(key, *options):
+        running.enqueue("no-handler", f"greetings/line-{key}", None, "--order-key", "purged", *options)
+
+    enqueue("head", "--tag", "line")
+    running.ended("greetings/line-head")
+    assert "behind" not in warned("--tag", "line")
+    enqueue("next", "--tag", "line", "--tag", "line-next")
+    assert "starts the jobs behind it. The filters match 1 such job." in warned("--tag", "line")
+    assert "use cancel" not in warned("--tag", "line") + warned("--tag", "no-such-tag")
+    assert "use cancel" in warned("--tag", "line-next")
+    assert "use cancel" in warned("--state", "Scheduled")
+    running.run("cancel", "greetings/line-next")
+    assert "behind" not in warned("--tag", "line")
+    running.run("purge", "--tag", "line")
+
+
+def test_a_reschedule_warns_only_of_planned_jobs_that_it_pulls_forward(running):
+    def warned(*when):
+        return running.run("reschedule", "--tag", "pulled", *when, "--dry-run").stderr
+
+    mine = ("--tag", "pulled")
+    running.enqueue("greet", "greetings/pulled-retry", {"name": "\x1b[31mred"}, "--delays", "3600", *mine)
+    running.enqueue("review", "greetings/pulled-signal", None, *mine)
+    running.enqueue("later", "pulled/due", None, *mine)
+    wait_until(lambda: "retry_scheduled" in running.events("greetings/pulled-retry"))
+    wait_until(lambda: running.job("greetings/pulled-signal")["wait"])
+    assert "earlier" not in warned()
+    running.enqueue("later", "pulled/planned", None, *DELAYED, *mine)
+    running.enqueue("order", "greetings/pulled-snooze", None, *mine)
+    wait_until(lambda: running.job("greetings/pulled-snooze")["wait"])
+    assert "due time is lost. The filters match 2 such jobs." in warned("--delay", "10m")
+    assert "match 2 such jobs" in warned("--due", "2001-01-01")
+    assert "earlier" not in warned("--delay", "2h")
+    running.run("cancel", *mine)
 
 
 def test_a_cancel_warns_if_its_filters_leave_out_the_jobs_that_wait(running):

@@ -11,7 +11,7 @@ import asyncpg
 
 from tidelog_events.identity import JobId
 from tidelog_events.states import JobState
-from tidelog_events.steps import StepMark
+from tidelog_events.steps import StepMark, TryName
 from tidelog_projections.postgres.lookups import select
 from tidelog_projections.read.access import READABLE_STEPS, Readable
 from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan, possible_states
@@ -45,6 +45,14 @@ _IS_AWAITED: Final = """(
         AND w.order_position > j.order_position
     LIMIT 1
 ) IS TRUE"""
+_STOPS_LINE: Final = """j.order_position IS NOT NULL AND (
+    SELECT w.order_position > j.order_position FROM tidelog.jobs w WHERE w.queue = j.queue
+        AND w.order_key = j.order_key AND w.order_position IS NOT NULL AND w.terminal_at IS NULL
+    ORDER BY w.order_position LIMIT 1
+)"""
+_IS_PLANNED: Final = f"""j.failure_group IS NULL
+    AND coalesce(j.wait ->> 'kind', 'Sleep') IN ('Sleep', 'Snooze')
+    AND coalesce(j.wait ->> 'name', '') NOT LIKE '{TryName.RETRY}#%'"""
 # A dead letter has lost its `cancel_requested`, but still needs its undos.
 _IS_UNDO: Final = f"""j.caller IS NOT NULL AND EXISTS (
     WITH RECURSIVE above (caller, is_undo) AS (
@@ -85,6 +93,9 @@ class Trait(Enum):
     OLDER_OF_KEY = f"NOT j.replaces AND {_HAS_SUCCESSOR}"
     STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
     IS_AWAITED = _IS_AWAITED
+    STOPS_LINE = _STOPS_LINE
+    IS_PLANNED = _IS_PLANNED
+    """Its due time is not that of a retry, of the job or of a step, or the timeout of a wait."""
     HAS_STEPS = _HAS_STEPS
     HAS_UNDOS = _HAS_UNDOS
     LACKS_UNDOS = f"{_HAS_STEPS} AND NOT {_HAS_UNDOS}"

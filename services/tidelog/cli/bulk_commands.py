@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 import typer
 
@@ -281,19 +281,22 @@ async def _change_all(
     encryption: Encryption | None,
     filters: JobFilters,
     limit: int | None,
-    options: Mapping[str, object],
+    options: Mapping[str, Any],
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
+    from tidelog.client.building.ids import now
+    from tidelog.client.building.newjob import due_instant
     from tidelog.client.lists.bulk_actions import ACTIONS, RESCHEDULE, REVIVE, BulkResult, narrow
     from tidelog.client.lists.job_query import read_filters
     from tidelog.explain.bulk_warnings import bulk_warnings
     from tidelog_projections.read.jobs import count
 
     wanted = narrow(read_filters(**filters), {**ACTIONS, "revive": REVIVE, "reschedule": RESCHEDULE}[name])
+    due = max(now(), due_instant(options["delay"], options["due"]) or now()) if name == "reschedule" else None
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, wanted.queue)
         expected = await projection.read(count, wanted)
-        for warning in await bulk_warnings(projection, name, wanted):
+        for warning in await bulk_warnings(projection, name, wanted, due):
             print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
     label = "Counting" if options["dry_run"] else name.capitalize()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from tidelog.util.formatting import plural
-from tidelog_events.states import JobState
+from tidelog_events.instants import Instant
+from tidelog_events.states import TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_projections.errors import ProjectionRefused, QueryTimeout
+from tidelog_projections.read import jobs
 from tidelog_projections.read.job_traits import Trait, count_with
 from tidelog_projections.read.jobs import JobCount, JobFilter, possible_states
 
@@ -32,7 +35,12 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
         "idempotency keys.",
     },
     "purge": {
-        Trait.HAS_UNDOS: "A dead letter is not deleted if its undos would be lost. Cancel it to run them."
+        Trait.HAS_UNDOS: "A dead letter is not deleted if its undos would be lost. Cancel it to run them.",
+        Trait.STOPS_LINE: "Deleting a dead letter that stops its order key starts the jobs behind it.",
+    },
+    "reschedule": {
+        Trait.IS_PLANNED: "A job that sleeps or is planned for a later time now runs earlier, and its due "
+        "time is lost."
     },
 }
 _STARTS_WAITERS: Final = (
@@ -56,8 +64,13 @@ async def count_if_known(projection: Projection, filters: JobFilter, trait: Trai
         return JobCount(0, is_exact=False)
 
 
-async def bulk_warnings(projection: Projection, action: str, filters: JobFilter) -> list[str]:
-    """The warnings that concern some of the jobs, or may do so. `filters` has the states of the action."""
+async def bulk_warnings(
+    projection: Projection, action: str, filters: JobFilter, due: Instant | None = None
+) -> list[str]:
+    """The warnings that concern some of the jobs, or may do so.
+
+    `filters` has the states of the action. A reschedule passes its new `due` time, or now if that is later.
+    """
     if not possible_states(filters):
         cause = (
             "a worker finds only running jobs"
@@ -74,6 +87,10 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
         filters.retrying or JobState.AWAITING_PARENT not in possible_states(filters)
     ):
         by_trait = by_trait | {Trait.IS_AWAITED: _STARTS_WAITERS}
+    elif due is not None:
+        filters = replace(filters, since=Instant(max(due + 1, filters.since or due)))
+    elif action == "purge" and await _finds_only_waiting(projection, filters):
+        return ["The filters match only jobs that have not ended. To remove waiting jobs, use cancel."]
     for trait, warning in by_trait.items():
         count = await count_if_known(projection, filters, trait)
         if count.number:
@@ -82,3 +99,11 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
         elif not count.is_exact:
             warnings.append(f"{warning} It is unknown whether the filters match such jobs.")
     return warnings
+
+
+async def _finds_only_waiting(projection: Projection, filters: JobFilter) -> bool:
+    return (
+        set(filters.states) == TERMINAL_STATES
+        and await projection.read(jobs.count, filters) == JobCount(0)
+        and (await projection.read(jobs.count, replace(filters, states=tuple(WAITING_STATES)))).number > 0
+    )

@@ -159,10 +159,11 @@ def narrow(filters: JobFilter, action: BulkAction, *, oldest_first: bool = False
     if action is CANCEL and not states:  # dead letters run their undos, but only if they were asked for
         states = tuple(sorted(REQUEUEABLE_STATES.intersection(filters.states)))
     if not states:
+        advice = ". To remove jobs that have not ended, use cancel" if action is PURGE else ""
         raise InvalidCommand(
             "states",
             f"jobs that are {' or '.join(filters.states)} cannot be affected by {action.name}. It "
-            f"applies to {', '.join(sorted(action.states))}",
+            f"applies to {', '.join(sorted(action.states))}{advice}",
         )
     is_ascending = oldest_first or action in (RESCHEDULE, REVIVE)
     return replace(filters, states=states, order=JobOrder.EARLIEST if is_ascending else JobOrder.LATEST)

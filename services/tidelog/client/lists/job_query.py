@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal, TypedDict, Unpack
 
@@ -31,6 +31,7 @@ from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
 from tidelog_events.instants import format_instant
+from tidelog_events.jsontext import Json
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import JobState
 from tidelog_events.wire import Tag, read_tag
@@ -71,9 +72,13 @@ class JobList:
     """
 
     def __init__(
-        self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads, empty_filters: Sequence[str] = ()
+        self,
+        filters: JobFilter,
+        dispatcher: Dispatcher,
+        reads: Reads,
+        empty_filters: Mapping[str, str] | None = None,
     ) -> None:
-        self._empty_filters = empty_filters
+        self._empty_filters = empty_filters or {}
         self._filters = filters
         self._dispatcher = dispatcher
         self._reads = reads
@@ -120,7 +125,10 @@ class JobList:
             ProjectionBehind: as for `Client.get`.
         """
         test = payload_test(arguments) if arguments else None
-        return await self._access(timeout).page(self._filters, test, limit=limit, after=after)
+        page = await self._access(timeout).page(self._filters, test, limit=limit, after=after)
+        if not (page.jobs or page.after or after):
+            self._warn_of_labels()
+        return page
 
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
@@ -215,10 +223,24 @@ class JobList:
     async def _apply(
         self, action: BulkAction, *, timeout: float | timedelta = DEFAULT_TIMEOUT, **options: Any
     ) -> BulkResult:
-        message = "The filter `%s` of this %s is empty, so it matches every job. If you mean that, omit it."
-        for name in self._empty_filters:
-            _logger.warning(message, name, action.name)
-        return await BulkRun(action, self._access(timeout), self._filters, **options).run()
+        message = "The filter `%s` of this %s is %s, so it matches every job. If you mean that, omit it."
+        for name, value in self._empty_filters.items():
+            _logger.warning(message, name, action.name, value)
+        result = await BulkRun(action, self._access(timeout), self._filters, **options).run()
+        if not (result.matched or result.spared or result.newer or result.after or options.get("after")):
+            self._warn_of_labels()
+        return result
+
+    def _warn_of_labels(self) -> None:
+        """The list is empty, perhaps since a tag is written as on the command line."""
+        tags = self._filters.any_tag
+        for tag in tags:
+            if isinstance(tag, str) and (pairs := _pairs(tag)) and set(pairs).isdisjoint(tags):
+                _logger.warning(
+                    "No job was found with the label %r. For a key with a value, pass %r.",
+                    tag,
+                    dict(pairs[:1]),
+                )
 
 
 def read_filters(
@@ -244,7 +266,7 @@ def read_filters(
         states=tuple(map(parse_state, states)),
         queue=None if queue is None else check_queue(queue),
         wire_name=wire_name,
-        any_tag=tuple(map(read_tag, encoded_tags(tags))),
+        any_tag=tuple(map(_filter_tag, encoded_tags(tags))),
         workflow_id=workflow_id,
         member_of=None if member_of is None else JobId(member_of),
         schedule_id=None if schedule_id is None else ScheduleId(schedule_id),
@@ -255,6 +277,17 @@ def read_filters(
         until=None if until is None else check_time("until", until),
         order=JobOrder(order),
     )
+
+
+def _filter_tag(tag: Json) -> Tag:
+    if isinstance(tag, dict) and not (
+        len(tag) == 1 and all(isinstance(part, str | None) for part in (*tag, *tag.values()))
+    ):
+        raise InvalidCommand(
+            "tags",
+            f'a tag is {tag!r}; it must have one key and one value, both strings: {{"customer": "42"}}',
+        )
+    return read_tag(tag)
 
 
 def matching_tags(text: str) -> tuple[Tag, ...]:
@@ -269,5 +302,9 @@ def matching_tags(text: str) -> tuple[Tag, ...]:
         raise InvalidCommand(
             "tag", f"tag has {len(text):,} characters; KEY=VALUE has at most {_MAX_TAG_TEXT}"
         )
+    return (text, *_pairs(text))
+
+
+def _pairs(text: str) -> list[tuple[str, str]]:
     pairs = [(text[: found.start()], text[found.end() :]) for found in re.finditer("=", text)]
-    return (text, *(pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)))
+    return [pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)]

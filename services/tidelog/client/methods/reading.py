@@ -95,7 +95,7 @@ class ReadMethods(ClientBase):
         Args:
             wanted: all filters as one object, for programs that build it themselves.
             states: jobs in one of these states. An empty list matches every job.
-            queue, wire_name, workflow_id, schedule_id: jobs with this value.
+            queue, wire_name, workflow_id, schedule_id: jobs with this value. None matches every job.
             tags: jobs with one of these tags. An empty list matches every job.
             member_of: the members of this batch.
             worker_id: jobs that this worker runs.
@@ -115,7 +115,9 @@ class ReadMethods(ClientBase):
             raise TypeError("Pass all filters of client.jobs by name: jobs(queue=…, states=[…])")
         found = wanted or read_filters(**filters)
         lists = {"states": found.states, "tags": found.any_tag}
-        empty = [name for name, values in lists.items() if name in filters and not values]
+        empty = {name: "empty" for name, values in lists.items() if name in filters and not values}
+        if found == JobFilter(states=found.states, order=found.order):
+            empty |= {name: "None" for name, value in filters.items() if value is None}
         return JobList(found, self._dispatcher, self.reads, empty)
 
     async def schedule(
