@@ -119,6 +119,7 @@ nav:
       - runbooks/jobs-do-not-run.md
       - runbooks/dead-letters.md
       - runbooks/a-bad-release-ran.md
+      - runbooks/remove-a-customer.md
       - runbooks/postgres-is-behind.md
       - runbooks/observer-is-stuck.md
       - runbooks/source-or-sink-is-stuck.md

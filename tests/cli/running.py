@@ -159,9 +159,9 @@ class Installation:
         changed = {f"TIDELOG_{name.upper()}": value for name, value in settings.items()}
         return replace(self, variables={**self.variables, **changed})
 
-    def run(self, *arguments: str) -> Result:
-        """Run a command in this process."""
-        return CliRunner().invoke(app, arguments, env=dict(self.variables))
+    def run(self, *arguments: str, typed: str | None = None) -> Result:
+        """Run a command in this process. `typed` is its standard input."""
+        return CliRunner().invoke(app, arguments, typed, env=dict(self.variables))
 
     def json(self, *arguments: str) -> dict[str, Any]:
         """The document that a command prints with `--json`."""

@@ -25,6 +25,39 @@ def test_a_cancel_releases_none_of_its_jobs(running, monkeypatch):
     assert [running.events(job_id) for job_id in chain] == [["enqueued", "cancelled"]] * 4
 
 
+def test_many_ids_are_cancelled_without_starting_each_other_and_rerun_in_their_order(running):
+    line = [f"named/{key}" for key in "cab"]
+    for job_id in line:
+        running.enqueue("later", job_id, None, "--order-key", "account")
+    running.enqueue("later", "named-too/last", None, "--parent", line[-1], "--mode", "OnAnyTerminal")
+    ids = running.run(
+        "sql", "--plain", "SELECT job_id FROM tidelog.jobs WHERE queue = 'named' ORDER BY 1"
+    ).stdout
+    assert ids == "named/a\nnamed/b\nnamed/c\n"
+    malformed = running.run("cancel", "-", typed=f"{ids}job_id\n")
+    assert (malformed.exit_code != 0, "'job_id' must have the form" in malformed.stderr) == (True, True)
+    assert running.run("cancel", "-", typed="").stdout == "0 cancelled, 0 had changed, 0 refused\n"
+    done = running.run(
+        "cancel", line[0], "-", "named-too/last", "named/unknown", typed=ids.replace("\n", "\r\n")
+    )
+    assert (done.stdout, done.stderr) == (
+        "4 cancelled, 0 had changed, 1 refused\n",
+        "named/unknown: NotCancellable\n",
+    )
+    assert [running.events(job_id) for job_id in [*line, "named-too/last"]] == [["enqueued", "cancelled"]] * 4
+    assert running.run("rerun", "-", "--dry-run", typed=ids).output == "3 jobs would be rerun\n"
+    assert [running.json("rerun", *sorted(line))["done"] for _ in range(2)] == [3, 0]
+    copies = "SELECT value FROM tidelog.jobs JOIN tidelog.job_tags USING (job_id) WHERE queue = 'named'"
+    assert running.run("sql", "--plain", f"{copies} ORDER BY order_position").stdout == "c\na\nb\n"
+    for wrong in (["cancel", *line, "--queue", "named"], ["cancel", *line, "--dry-run"], ["purge", *line]):
+        assert running.run(*wrong).exit_code == 2
+
+
+def test_a_plain_query_prints_all_rows_with_one_line_for_each(running):
+    printed = running.run("sql", "--plain", "SELECT n, E'a\\tb\\n' FROM generate_series(1, 1002) n").output
+    assert printed.splitlines() == [f"{number}\ta\\tb\\n" for number in range(1, 1_003)]
+
+
 def test_jobs_are_revived_and_rescheduled_by_filters(running: Installation) -> None:
     running.enqueue("no-handler", "greetings/outage")
     running.ended("greetings/outage")

@@ -38,7 +38,7 @@ async def refund(ctx: StrictContext, number: int) -> None:
 
 @app.job("ship", queue="b")
 async def ship(ctx: StrictContext) -> None:
-    await ctx.wait_for("packed")
+    await ctx.wait_for("packed", timeout=86_400)
 
 
 @app.job("order", queue="a")

@@ -268,8 +268,7 @@ class Page:
                 self._roles.callback(process.popen.kill)
                 self._printed = process.expect(_OTHER_SERVERS[server])
             case ["tidelog", *arguments]:
-                result = CliRunner().invoke(app, arguments)
-                self._printed, self._exit_code = result.output, result.exit_code
+                self._tidelog(arguments)
             case ["kafka-console-producer.sh", *options, "<", file]:
                 records = (self._folder / file).read_text(encoding="utf-8")
                 self._process(java_command(PRODUCER, *options), records)
@@ -284,6 +283,19 @@ class Page:
                 self._process([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *arguments])
             case _:
                 raise AssertionError(f"{where}: {shlex.join(words)} cannot be run here; list it as bash")
+
+    def _tidelog(self, words: list[str]) -> None:
+        match words:
+            case [*arguments, ">", file]:
+                result = CliRunner().invoke(app, arguments)
+                (self._folder / file).write_text(result.stdout, encoding="utf-8")
+                self._printed, self._exit_code = result.stderr, result.exit_code
+                return
+            case [*arguments, "<", file]:
+                result = CliRunner().invoke(app, arguments, (self._folder / file).read_bytes())
+            case _:
+                result = CliRunner().invoke(app, words)
+        self._printed, self._exit_code = result.output, result.exit_code
 
     def _process(self, command: list[str], typed: str = "") -> None:
         done = subprocess.run(

@@ -57,7 +57,7 @@ class SpooledRows:
         self.file.close()
 
 
-async def first_rows(connection: Connection, query: str, limit: int, rows: SpooledRows) -> None:
+async def first_rows(connection: Connection, query: str, limit: int | None, rows: SpooledRows) -> None:
     """Spool the column names and the first rows of one `SELECT`, which runs in a read-only transaction.
 
     The rows come by `COPY`, so Postgres itself writes each value as text. Null is an empty string.
@@ -77,11 +77,11 @@ async def first_rows(connection: Connection, query: str, limit: int, rows: Spool
         raise InvalidQuery(f"Postgres refused the query: {error}") from error
 
 
-async def _as_csv(connection: Connection, query: str, limit: int, rows: SpooledRows) -> None:
+async def _as_csv(connection: Connection, query: str, limit: int | None, rows: SpooledRows) -> None:
     # `COPY` alone would accept several statements. The driver need not know the types of the columns.
     with suppress(asyncpg.InternalClientError):
         await connection.prepare(query, name="")
-    limited = f"SELECT * FROM ({query}\n) AS query LIMIT {limit}"  # noqa: S608
+    limited = f"SELECT * FROM ({query}\n) AS query LIMIT {limit or 'ALL'}"  # noqa: S608
     try:
         await connection.copy_from_query(limited, output=rows.write, format="csv", header=True)
     except asyncpg.PostgresSyntaxError as error:  # the statement is valid, but not as a subquery

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
@@ -35,11 +36,13 @@ if TYPE_CHECKING:
     from tidelog.client.lists.job_query import JobFilters
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
+    from tidelog_events.identity import JobId
 
 _SHOWN: Final = 10
 """The output names at most this many jobs that could not be changed."""
 _Action: TypeAlias = Literal["cancel", "requeue", "revive", "reschedule", "purge", "rerun"]
 _ONLY_FOR: Final = {
+    "more_ids": "cancel rerun",
     "generation": "rerun",
     "app": "rerun",
     "from_step": "requeue",
@@ -49,7 +52,7 @@ _ONLY_FOR: Final = {
     "delay": "reschedule",
     "due": "reschedule",
 }
-"""The options that only one of the commands has."""
+"""The options that only some of the commands have."""
 
 
 def _for_many(name: _Action, done: str, description: str) -> Callable[..., Coroutine[None, None, None]]:
@@ -59,6 +62,12 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
     async def command(
         actor: ActorOption,
         job_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.")] = None,
+        more_ids: Annotated[
+            list[str] | None,
+            typer.Argument(
+                metavar="[ID]...", help="Further ids. In place of any id, - reads ids from standard input."
+            ),
+        ] = None,
         *,
         delay: DelayOption = None,
         due: DueOption = None,
@@ -130,6 +139,12 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             since = "the dry run" if snapshot else "the start"
             _print_changes(name, result, done, as_json=as_json, dry_run=dry_run, since=since)
             return
+        if more_ids or (job_id == "-" and name in _ONLY_FOR["more_ids"].split()):
+            job_ids = _read_ids([job_id, *(more_ids or ())])
+            options = {"actor": actor, "dry_run": dry_run, "generation": generation, "timeout": timeout}
+            result = await _change_named(name, done, settings, encryption, job_ids, options)
+            _print_changes(name, result, done, as_json=as_json, dry_run=dry_run, since="the start")
+            return
         if name == "rerun":
             await _rerun_one(
                 settings, encryption, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json
@@ -148,7 +163,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
 
     command.__doc__ = description
     signature = inspect.signature(command)  # Typer reads the options from it
-    own = [each for each in signature.parameters.values() if _ONLY_FOR.get(each.name, name) == name]
+    own = [each for each in signature.parameters.values() if name in _ONLY_FOR.get(each.name, name).split()]
     command.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
     return command
 
@@ -156,7 +171,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
 cancel = _for_many(
     "cancel",
     "cancelled",
-    """Cancel a job, or all jobs that match the filters.
+    """Cancel the jobs with these ids, or all jobs that match the filters.
 
     If a job is running, its worker is asked to stop it. With filters, AwaitingParent jobs come first and
     running jobs last, so that the cancel starts none of them, and undos are left alone.
@@ -200,7 +215,7 @@ purge = _for_many(
 rerun = _for_many(
     "rerun",
     "rerun",
-    """Enqueue a copy of a job that has ended, or of all jobs that match the filters. Safe to repeat.
+    """Enqueue a copy of each ended job with one of these ids, or that matches the filters. Safe to repeat.
 
     This is for jobs that reported success because of a bug. Without --state, filters match only jobs that
     have succeeded. For one job, the id of the copy is printed. Jobs whose data key was erased are refused;
@@ -286,7 +301,7 @@ async def _change_all(
     """Apply an action to all jobs that match, and show the progress on a terminal."""
     from tidelog.client.building.ids import now
     from tidelog.client.building.newjob import due_instant
-    from tidelog.client.lists.bulk_actions import ACTIONS, RESCHEDULE, REVIVE, BulkResult, narrow
+    from tidelog.client.lists.bulk_actions import ACTIONS, RESCHEDULE, REVIVE, narrow
     from tidelog.client.lists.job_query import read_filters
     from tidelog.explain.bulk_warnings import bulk_warnings
     from tidelog_projections.read.jobs import count
@@ -299,8 +314,55 @@ async def _change_all(
         for warning in await bulk_warnings(projection, name, wanted, due):
             print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
-    label = "Counting" if options["dry_run"] else name.capitalize()
-    result = BulkResult()
+    async with open_client(settings, reads=True, encryption=encryption) as client:
+        with _progress(name, done, total, limit, dry_run=options["dry_run"]) as show:
+            act: Callable[..., Awaitable[BulkResult]] = getattr(client.jobs(**filters), name)
+            return await act(limit=limit, on_progress=show, **options)
+
+
+def _read_ids(arguments: list[str]) -> list[JobId]:
+    """The ids, each once. All of them are checked before any job is touched."""
+    from tidelog.client.building.checking import check_job_id
+
+    texts = (text for each in arguments for text in (sys.stdin.read().split() if each == "-" else [each]))
+    return [check_job_id(text) for text in dict.fromkeys(texts)]
+
+
+async def _change_named(
+    name: _Action,
+    done: str,
+    settings: Settings,
+    encryption: Encryption | None,
+    job_ids: list[JobId],
+    options: Mapping[str, Any],
+) -> BulkResult:
+    from tidelog.client.lists.bulk_actions import BulkResult
+    from tidelog.client.lists.named_jobs import cancel_named, rerun_named
+    from tidelog.client.methods.base import access_to_jobs
+
+    async with open_projection(settings) as projection:
+        await catch_up(settings, projection, None)
+    result, actor, dry_run = BulkResult(), options["actor"], options["dry_run"]
+    async with open_client(settings, reads=True, encryption=encryption) as client:
+        access = access_to_jobs(client, options["timeout"])
+        with _progress(name, done, len(job_ids), None, dry_run=dry_run) as show:
+            async for result in (
+                cancel_named(access, job_ids, actor)
+                if name == "cancel"
+                else rerun_named(access, job_ids, actor, options["generation"], dry_run=dry_run)
+            ):
+                show(result)
+    return result
+
+
+@contextmanager
+def _progress(
+    name: _Action, done: str, total: int | None, limit: int | None, *, dry_run: bool
+) -> Iterator[Callable[[BulkResult], None]]:
+    """Show the results so far on a terminal, and the last one if the command is interrupted."""
+    from tidelog.client.lists.bulk_actions import BulkResult
+
+    label, result = "Counting" if dry_run else name.capitalize(), BulkResult()
 
     def show(so_far: BulkResult) -> None:
         nonlocal result
@@ -308,19 +370,16 @@ async def _change_all(
         bar.show(label, so_far.matched, total)
 
     try:
-        async with open_client(settings, reads=True, encryption=encryption) as client:
-            with ProgressBar("jobs") as bar:
-                show(result)
-                act: Callable[..., Awaitable[BulkResult]] = getattr(client.jobs(**filters), name)
-                result = await act(limit=limit, on_progress=show, **options)
+        with ProgressBar("jobs") as bar:
+            show(result)
+            yield show
     except asyncio.CancelledError:  # Ctrl-C or SIGTERM
-        if not options["dry_run"]:
+        if not dry_run:
             print_message(
                 f"tidelog: Interrupted: {result.done:,} {done}, and perhaps some whose replies had not "
                 f"arrived. For the others, repeat the command{' with a lower --limit' if limit else ''}."
             )
         raise
-    return result
 
 
 def _print_changes(
@@ -336,7 +395,7 @@ def _print_changes(
         refused = f", {result.refused:,} refused" if result.refused else ""
         print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")
         _print_skipped(name, result)
-        if result.matched > result.refused:
+        if result.snapshot and result.matched > result.refused:
             print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
         return
     print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import islice
@@ -12,6 +13,7 @@ import typer
 from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import console, print_line, print_message, print_table
 from tidelog.runtime.connections import open_projection
+from tidelog.util.formatting import escape
 
 _MAX_ROWS: Final = 1_000
 _GAP: Final = 3
@@ -25,6 +27,10 @@ async def sql(
             metavar="QUERY", help="Such as 'SELECT job_id FROM tidelog.jobs'.", show_default=False
         ),
     ],
+    *,
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Print all rows, without a header, and with tabs between values.")
+    ] = False,
 ) -> None:
     """Run a SELECT on Postgres, and print its first 1,000 rows. It may take a minute at most."""
     from tidelog_projections.read.adhoc import SpooledRows, first_rows
@@ -33,12 +39,15 @@ async def sql(
     with closing(SpooledRows()) as rows:
         async with open_projection(settings) as projection:
             await catch_up(settings, projection, None)
-            await projection.read(first_rows, query, _MAX_ROWS + 1, rows)
+            await projection.read(first_rows, query, None if plain else _MAX_ROWS + 1, rows)
+        if plain:
+            sys.stdout.writelines("\t".join(map(escape, row)) + "\n" for row in islice(rows, 1, None))
+            return
         lengths = [[*map(len, row)] for row in rows]
         width = sum(max(column) + _GAP for column in zip(*lengths[: _MAX_ROWS + 1], strict=True))
         _print_rows(islice(rows, _MAX_ROWS + 1), width)
     if (count := len(lengths) - 1) > _MAX_ROWS:
-        print_message(f"These are the first {_MAX_ROWS:,} rows. For more, use LIMIT and OFFSET.")
+        print_message(f"These are the first {_MAX_ROWS:,} rows. For more, use LIMIT and OFFSET, or --plain.")
     elif not count:
         print_message("The query returned no rows.")
 

@@ -129,7 +129,7 @@ async def rerun_all(
     job_ids: Sequence[JobId],
     *,
     actor: str | None,
-    generation: int,
+    generation: int | None,
     bulk_id: str,
     is_reversed: bool,
     dry_run: bool,

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 from tidelog.client.building.enqueue_hooks import EnqueueHook
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.encoding import encoded_command
@@ -127,6 +128,11 @@ class ClientBase:
 def partition_of_job(client: ClientBase, job_id: JobId) -> Partition:
     """The partition that owns a job in the client's installation."""
     return client._partition_of(job_id)  # noqa: SLF001
+
+
+def access_to_jobs(client: ClientBase, timeout: float) -> ListAccess:
+    """The connections of a client, for an action on jobs of any queues."""
+    return ListAccess(client._dispatcher, client.reads, None, timeout)  # noqa: SLF001
 
 
 def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] | None = None) -> ClientT:

@@ -12,8 +12,7 @@ from tidelog.client.building.workflow import Repair, Workflow
 from tidelog.client.errors import DEFAULT_TIMEOUT, WITHOUT_EFFECT
 from tidelog.client.lists.bulk_actions import BulkResult
 from tidelog.client.lists.cancelling import STATE_ORDER, Cancellation
-from tidelog.client.lists.list_access import ListAccess
-from tidelog.client.methods.base import ClientBase
+from tidelog.client.methods.base import ClientBase, access_to_jobs
 from tidelog.client.sending.many import generations, submit_many, without_blocking
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Cancel, Requeue, Revive
@@ -68,7 +67,7 @@ class WorkflowMethods(ClientBase):
         if not await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES):
             return []
         jobs: list[JobSummary] = []
-        access = ListAccess(self._dispatcher, self.reads, None, timeout)
+        access = access_to_jobs(self, timeout)
         filters = JobFilter(states=STATE_ORDER, workflow_id=workflow_id)
         try:
             async for _ in Cancellation(access, filters, actor, on_cancel=jobs.append).run(BulkResult()):

@@ -1,0 +1,80 @@
+"""Cancels or reruns many jobs that are named by their ids, for the command line.
+
+Each job is treated as if it were named alone, so none is spared. Only their order is that of a list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import replace
+
+from tidelog.client.building.checking import check_command
+from tidelog.client.building.ids import new_id
+from tidelog.client.errors import ProjectionBehind
+from tidelog.client.lists.bulk_actions import CANCEL, RERUN, BulkResult, add_results
+from tidelog.client.lists.cancelling import STATE_ORDER, ended_by_callers, in_waves
+from tidelog.client.lists.list_access import ListAccess
+from tidelog.client.rerun import rerun_all
+from tidelog_events.commands import Cancel
+from tidelog_events.identity import JobId
+from tidelog_events.replies import Result
+from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_projections.read.jobs import JobFilter, JobSummary
+
+
+async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> AsyncIterator[BulkResult]:
+    """Cancel jobs, each before those that it waits for. Yields the result so far."""
+    total, model, jobs = (
+        BulkResult(bulk_id=new_id()),
+        await access.reads.model(),
+        await _read(access, job_ids),
+    )
+    live = {job.job_id: job for state in STATE_ORDER for job in jobs if job.state is state}
+    named, waiters = {*job_ids}, await model.waiters(live, only_callers=False)
+    for wave in in_waves([*live, *job_ids], waiters, live):
+        if not (ids := [job_id for job_id in wave if job_id in named]):
+            continue
+        commands = [
+            check_command(Cancel, command_id=f"{total.bulk_id}-{new_id()}", actor=actor, job_id=job_id)
+            for job_id in ids
+        ]
+        replies = await access.dispatcher.execute_all(Cancel.TYPE, commands, access.timeout)
+        results = {job_id: reply.result for job_id, reply in zip(ids, replies, strict=True)}
+        if late := [each for each in ids if results[each] is Result.NOT_CANCELLABLE and each in waiters]:
+            with suppress(ProjectionBehind):  # only the count depends on it
+                await access.catch_up()
+                results |= await ended_by_callers(model, late)
+        total = add_results(total, CANCEL, ids, list(results.values()))
+        yield total
+
+
+async def rerun_named(
+    access: ListAccess, job_ids: list[JobId], actor: str, generation: int | None, *, dry_run: bool
+) -> AsyncIterator[BulkResult]:
+    """Copy jobs in the order of their enqueues. Yields the result so far."""
+    total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
+    places = {job.job_id: job.enqueue_sequence for job in await _read(access, job_ids)}
+    for ids in _pages(sorted(job_ids, key=lambda job_id: places.get(job_id, 0))):
+        results = await rerun_all(
+            access.dispatcher,
+            model,
+            ids,
+            actor=actor,
+            generation=generation,
+            bulk_id=f"{total.bulk_id}-",
+            is_reversed=False,
+            dry_run=dry_run,
+            timeout=access.timeout,
+        )
+        total = add_results(total, RERUN, ids, results)
+        yield replace(total, done=0) if dry_run else total
+
+
+async def _read(access: ListAccess, job_ids: list[JobId]) -> list[JobSummary]:
+    model = await access.reads.model()
+    return [job for ids in _pages(job_ids) for job in await model.among(JobFilter(), ids)]
+
+
+def _pages(job_ids: list[JobId]) -> list[list[JobId]]:
+    return [job_ids[start : start + MAX_PAGE] for start in range(0, len(job_ids), MAX_PAGE)]
