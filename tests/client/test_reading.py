@@ -104,6 +104,9 @@ class Table:
         jobs = [job for job in self.engine.jobs.values() if job.state in filters.states]
         return JobPage([derive(JobSummary, job, at=job.due_time, **missing) for job in jobs], None)
 
+    async def having(self, *_: object) -> set[JobId]:
+        return set()
+
     async def waiters(self, *_: object, **__: object) -> dict[JobId, list[JobId]]:
         return {}
 
