@@ -10,6 +10,7 @@ from tests.core.stored import events_of
 
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.timers import Timers
 from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
@@ -112,6 +113,16 @@ def test_schedules_over_the_limit_come_first_in_the_next_decision(fields: WireOb
         events = events_of(fire_timers(state, Instant(second * SECOND), limit))
         ticked += [event.schedule_id for event in events if isinstance(event, ScheduleTicked)]
     assert ticked == ["q/a", "q/b", "q/c"] * 2
+
+
+def test_a_decision_looks_only_at_the_schedules_that_it_ticks(monkeypatch) -> None:
+    """Otherwise schedules that are due together would take quadratic time."""
+    state = partition_with(*(put_schedule(f"q/{number}", "* * * * *") for number in range(200)))
+    timers, set_timer = [], Timers.set
+    monkeypatch.setattr(Timers, "set", lambda self, *args: timers.append(set_timer(self, *args)))
+    while len(state.jobs) < 200:
+        fire_timers(state, Instant(60 * SECOND), 4)
+    assert len(timers) < 5 * 200
 
 
 class TestTriggers:

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
-from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.partition import NO_LIMIT, PartitionState
 from tidelog.core.state.schedule_index import trigger_job_id
 from tidelog_events.bounds import MAX_LISTED_SKIPS
 from tidelog_events.causes import DEADLINE_PASSED
@@ -204,19 +204,16 @@ def _create_job(
 def tick_schedules(decision: Decision, limit: int) -> None:
     """Handle the schedules that are due.
 
-    Schedules that exceed the limit come first in the next decision. Otherwise schedules that tick every
-    second could starve the others.
+    With a limit, they come in the order of their due times. So those that exceed it come first in the next
+    decision, and schedules that tick every second cannot starve the others.
     """
     state = decision.state
     if state.schedule_index.is_outdated:
         _recompute_all(decision)
-    for schedule_id in state.schedule_index.take_due(decision.now):
-        schedule = state.schedules[schedule_id]
-        if limit > 0:
-            created = _tick(decision, schedule)
-            limit -= (1 + created) * _weight(schedule)
-        else:
-            state.schedule_index.defer(schedule)
+    at_once = None if limit == NO_LIMIT else 1
+    while limit > 0 and (due := state.schedule_index.take_due(decision.now, at_once)):
+        for schedule in map(state.schedules.__getitem__, due):
+            limit -= (1 + _tick(decision, schedule)) * _weight(schedule)
 
 
 def _tick_if_due(decision: Decision, schedule_id: ScheduleId) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -47,7 +46,6 @@ class ScheduleIndex:
     release: str | None = BUNDLED.release
     live: dict[ScheduleId, int] = field(default_factory=dict)
     _ticks: Timers[ScheduleId] = field(default_factory=Timers)
-    _first_deferred: ScheduleId | None = None
 
     @property
     def is_outdated(self) -> bool:
@@ -66,20 +64,9 @@ class ScheduleIndex:
         """The earliest instant at which a schedule may be due."""
         return now if self.is_outdated else self._ticks.first()
 
-    def defer(self, schedule: ScheduleRecord) -> None:
-        """Leave a due schedule for the next decision."""
-        if self._first_deferred is None:
-            self._first_deferred = schedule.schedule_id
-        self.set_timer(schedule.schedule_id, schedule.next_due)
-
-    def take_due(self, now: Instant) -> list[ScheduleId]:
-        """The schedules that are due, by id, starting with the first deferred schedule."""
-        due = self._ticks.take_due(now)
-        if self._first_deferred is not None:
-            start = bisect_left(due, self._first_deferred)
-            due = due[start:] + due[:start]
-            self._first_deferred = None
-        return due
+    def take_due(self, now: Instant, limit: int | None) -> list[ScheduleId]:
+        """The schedules that have been due for longest, by id."""
+        return self._ticks.take_due(now, limit)
 
     def job_changed(self, schedule_id: ScheduleId, *, was_ended: bool, is_ended: bool) -> None:
         """Count the live jobs of a schedule after one changed. For a new job, `was_ended` is True."""
