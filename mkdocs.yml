@@ -194,3 +194,4 @@ nav:
       - adr/0016-standbys-keep-copies.md
       - adr/0017-large-decisions-are-cut.md
       - adr/0019-every-command-goes-through-the-log.md
+      - adr/0020-watches-announce-jobs.md

@@ -212,6 +212,8 @@ class Claim(Command):
     a `policies_id`, later claims may send only that id.
 
     The claim gets up to `prefetch` jobs beyond `max_jobs`, as long as all of its jobs may wait in the worker.
+
+    With `watch`, the claim gets no job. Its reply only says that one is due, or that the wait has ended.
     """
 
     TYPE = "claim"
@@ -225,6 +227,7 @@ class Claim(Command):
     policies: Annotated[dict[str, RetryPolicy], map_of(shared(object_of(RetryPolicy)))] | None = None
     policies_id: Annotated[str, text(1, bounds.MAX_COMMAND_ID_CHARS)] | None = None
     prefetch: Annotated[int, whole_number(0, bounds.MAX_CLAIMED_JOBS)] = 0
+    watch: bool = False
 
     def routing_keys(self) -> Iterable[QueueName]:
         return (self.queue,)

@@ -15,7 +15,7 @@ from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.tail import read_spans
-from tidelog.log.topics import SLOTS_WAIT, Topics
+from tidelog.log.topics import SLOTS_BUSY, SLOTS_WAIT, Topics
 from tidelog.util.clock import Clock, gather, wall_clock
 from tidelog.util.formatting import first_few
 from tidelog_events.codec import values_in
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tidelog_projections.tables.fold import QueueRow
 
 CLAIM_SECONDS: Final = 20
-"""A worker has a free slot if it claimed jobs this recently: it repeats its claims every 15 seconds."""
+"""A worker has a free slot if it claimed jobs this recently: it repeats its watches every 15 seconds."""
 ACTIVE_SECONDS: Final = 60
 """A worker is active if it sent commands this recently: it renews leases every 20 seconds by default."""
 _MAX_COMMANDS: Final = 20_000
@@ -44,7 +44,8 @@ class ActiveWorkers:
     Attributes:
         claiming: by queue, workers that have a free slot: they claimed jobs within `CLAIM_SECONDS`, or their
             claim may still be parked.
-        running: by queue, workers that renewed or reported jobs within `ACTIVE_SECONDS`.
+        running: by queue, workers that renewed or reported jobs within `ACTIVE_SECONDS`, or watched the
+            queue without a free slot.
         is_complete: False if not all commands could be read. Then a missing worker may be active.
         slots: how many jobs each of them runs at most, if it said so.
         waiting: the workers that said within `CLAIM_SECONDS` that their slots mostly wait for the log.
@@ -185,7 +186,9 @@ class _Search:
             case {"type": "claim", "worker_id": str(worker), "queue": str(queue), **others}:
                 if record.offset >= self._recent and SLOTS_WAIT in record.headers:
                     self._waiting.add(WorkerId(worker))
-                if record.offset >= self._recent or _is_long(others.get("wait_seconds")):
+                if SLOTS_BUSY in record.headers:
+                    self._running[QueueName(queue)].add(WorkerId(worker))
+                elif record.offset >= self._recent or _is_long(others.get("wait_seconds")):
                     self._claiming[QueueName(queue)].add(WorkerId(worker))
             case {"type": "heartbeat", "worker_id": str(worker), "leases": list(rows)} | {
                 "type": "report",
@@ -233,14 +236,18 @@ async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, n
 
     An engine commits the offset of such a claim only with its reply.
     """
-    shortest, first = inf, end
+    firsts: dict[float, int] = {}  # the first offset with each wait
     async with aclosing(scan(log, commands, end, begin=begin)) as parts:
         async for records, _ in parts:
-            first = min(first, records[0].offset)
-            waits = (_wait_of(value) for record in records for value in values_in(record.value))
-            if (shortest := min(shortest, *waits)) <= 0:
+            for record in records:
+                for value in values_in(record.value):
+                    firsts.setdefault(_wait_of(value), record.offset)
+            if min(firsts, default=inf) <= 0:
                 return False
-    return first < end and await log.offset_at(commands, now / SECOND - shortest) <= first
+    for wait, first in firsts.items():
+        if await log.offset_at(commands, now / SECOND - wait) > first:
+            return False
+    return bool(firsts)
 
 
 def _wait_of(command: bytes | None) -> float:

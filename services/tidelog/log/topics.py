@@ -244,6 +244,8 @@ class TopicReplaced(OffsetOutOfRange):
 
 SLOTS_WAIT = ("slots-wait", b"1")
 """A header of a worker's commands: it does not prefetch, and short jobs leave its slots mostly waiting."""
+SLOTS_BUSY = ("slots-busy", b"1")
+"""A header of a worker's commands: all its slots run jobs, so its watches show no free slot."""
 
 
 class TopicWatch:

@@ -26,12 +26,12 @@ from tidelog.testing.handlers import VirtualExecutor
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, QueueName, WorkerId
-from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, Micros, from_seconds
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, Micros
 from tidelog_events.replies import AnyReply
 
 WORKER_ID = WorkerId("harness")
 _WAIT_SECONDS = 5.0
-"""The wait time of claims if the settings have none. Held claims show for which queues a job may start."""
+"""The wait time of claims if the settings have none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,6 @@ class VirtualWorker:
         self._events: deque[Event] = deque()
         self._held: dict[QueueName, _HeldClaim] = {}
         policy = settings.policy(registry.queues)
-        self._queues = policy.queues
         settings = replace_fields(
             settings,
             wait_seconds=settings.wait_seconds or _WAIT_SECONDS,
@@ -104,16 +103,13 @@ class VirtualWorker:
                 self._runner.perform(action)
             sent = self._send()
             served = self._serve()
-            # Only after all replies: the driver may claim that work itself.
-            if not (events or sent or served or self._skip_to_due_queue()):
+            if not (events or sent or served):
                 return worked
             worked = True
 
     def next_instant(self) -> Instant | None:
         """When it has something to do next. None if only an event can give it something to do."""
-        # An idle worker also starts jobs of queues without a claim, see `_skip_to_due_queue`.
-        queues = self._queues if self._driver.is_idle else self._held
-        due = [due for queue in queues if (due := self._engine.next_due(queue)) is not None]
+        due = [due for queue in self._held if (due := self._engine.next_due(queue)) is not None]
         due = [each for each in due if each < LAST_INSTANT]  # that job waits for a child, not for a time
         if not self._driver.is_idle:
             wake = min([self._driver.next_wake(), *(held.until for held in self._held.values())])
@@ -147,10 +143,14 @@ class VirtualWorker:
         now = self._clock()
         outgoing = self._driver.take_commands()
         for each in outgoing:
-            if isinstance(each.command, Claim) and each.command.wait_seconds:
-                self._held[each.queue] = _HeldClaim(each.command, now + each.command.wait_seconds / SECOND)
-            else:
-                self._engine.decide(encode_command(each.command))
+            command = each.command
+            if isinstance(command, Claim):
+                if (replaced := self._held.pop(each.queue, None)) is not None:  # it ends without a job
+                    self._decide_now(replace(replaced.claim, watch=True))
+                if command.wait_seconds:
+                    self._held[each.queue] = _HeldClaim(command, now + command.wait_seconds / SECOND)
+                    continue
+            self._engine.decide(encode_command(command))
         return bool(outgoing)
 
     def _serve(self) -> bool:
@@ -162,22 +162,8 @@ class VirtualWorker:
             if self._engine.has_due_work(queue) or held.until <= now
         ]
         for queue in due:
-            claim = self._held.pop(queue).claim
-            self._engine.decide(encode_command(replace(claim, wait_seconds=Micros(0))))
+            self._decide_now(self._held.pop(queue).claim)
         return bool(due)
 
-    def _skip_to_due_queue(self) -> bool:
-        """Advance an idle driver's clock to its next claim, if a job is due on a queue without a claim.
-
-        With fewer slots than queues, the driver claims from the queues in turns. A due job must not wait.
-        """
-        if not self._driver.is_idle or not any(
-            self._engine.has_due_work(queue) for queue in self._queues if queue not in self._held
-        ):
-            return False
-        now = self._clock()
-        turn = min([self._driver.next_wake(), *(held.until for held in self._held.values())])
-        if not now < turn < inf:
-            return False
-        self._idle_time = Micros(self._idle_time - from_seconds(turn - now) - 1)
-        return True
+    def _decide_now(self, claim: Claim) -> None:
+        self._engine.decide(encode_command(replace(claim, wait_seconds=Micros(0))))

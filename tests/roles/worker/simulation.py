@@ -51,7 +51,7 @@ C = TypeVar("C", Claim, Heartbeat, Report)
 
 
 class Simulation:
-    """A driver. By default it has the queue `q`, 4 slots, leases of 60 s, and claims that wait for 5 s.
+    """A driver. By default it has the queue `q`, 4 slots, and leases of 60 s.
 
     Args:
         policy: other queues.
@@ -63,6 +63,7 @@ class Simulation:
     Attributes:
         sent: the commands of the last call.
         actions: the actions for handlers of the last call.
+        last_watches: the last watch of each queue, until `announce` replies to it.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class Simulation:
         hard_timeout: bool = False,
         **settings: Any,
     ) -> None:
-        settings = {"concurrency": 4, "lease_seconds": 60.0, "wait_seconds": 5.0, **settings}
+        settings = {"concurrency": 4, "lease_seconds": 60.0, **settings}
         self.driver = Driver(
             WORKER,
             "s",
@@ -89,6 +90,7 @@ class Simulation:
         self.sent: list[Outgoing] = []
         self.actions: list[Action] = []
         self._leases = 0
+        self.last_watches: dict[str, Claim] = {}
         self.step()
 
     # Time
@@ -97,6 +99,7 @@ class Simulation:
         """Pass events to the driver. Each command that it sends must be valid for an engine."""
         self.actions = self.driver.advance(events, self.now)
         self.sent = self.driver.take_commands()
+        self.last_watches |= {watch.queue: watch for watch in self.watches}
         for outgoing in self.sent:
             command = loads(encode_command(outgoing.command))
             assert isinstance(command, dict)
@@ -141,7 +144,11 @@ class Simulation:
 
     @property
     def claims(self) -> list[Claim]:
-        return self.commands(Claim)
+        return [claim for claim in self.commands(Claim) if not claim.watch]
+
+    @property
+    def watches(self) -> list[Claim]:
+        return [claim for claim in self.commands(Claim) if claim.watch]
 
     @property
     def heartbeats(self) -> list[Heartbeat]:
@@ -187,6 +194,15 @@ class Simulation:
             self.step(Began(key_of(job), None))
             sent, actions = sent + self.sent, actions + self.actions
         self.sent, self.actions = sent, actions
+
+    def announce(self, queue: str = "q") -> None:
+        """Tell the last watch of a queue that a job is due."""
+        self.step(granting(self.last_watches.pop(queue), more_due=True))
+
+    def offer(self, *jobs: Grant, more_due: bool = False) -> None:
+        """Announce jobs, and grant them to the claim that follows."""
+        self.announce(jobs[0].queue)
+        self.grant(self.claim(jobs[0].queue), *jobs, more_due=more_due)
 
     def run(self, *keys: str) -> list[Grant]:
         """Grant jobs for the claim that was just sent."""

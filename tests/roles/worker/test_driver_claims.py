@@ -25,36 +25,64 @@ def slots(sim: Simulation) -> list[tuple[str, int, float]]:
     return [(claim.queue, claim.max_jobs, claim.wait_seconds / SECOND) for claim in sim.claims]
 
 
-def test_an_idle_worker_always_has_one_waiting_claim_for_all_slots() -> None:
+def watched(sim: Simulation) -> list[tuple[str, float]]:
+    """Queue and seconds to wait of each watch that was sent."""
+    return [(watch.queue, watch.wait_seconds / SECOND) for watch in sim.watches]
+
+
+def test_a_queue_is_long_polled_for_all_slots_until_it_has_been_quiet_for_two_seconds() -> None:
     sim = Simulation()
     first = sim.claim()
-    assert slots(sim) == [("q", 4, 5.0)]
-    sim.advance(5)
-    assert not sim.claims
+    assert slots(sim) == [("q", 4, 2.0)]
+    sim.advance(2)
+    assert not sim.sent
     sim.grant(first)
-    assert slots(sim) == [("q", 4, 5.0)]
+    assert (slots(sim), watched(sim)) == ([], [("q", 15.0)])
+    sim.announce()
+    assert slots(sim) == [("q", 4, 0.0)]
+    sim.run("a")
+    assert (slots(sim), watched(sim)) == ([("q", 3, 2.0)], [])
     assert slots(Simulation(lease_seconds=4.0)) == [("q", 4, 1.0)], (
         "waiting takes a quarter of a lease at most"
     )
 
 
-@pytest.mark.parametrize("wait_seconds", [5.0, 0.0])
-def test_after_an_immediate_empty_reply_the_next_claim_comes_a_tenth_of_a_second_later(
-    wait_seconds: float,
-) -> None:
-    sim = Simulation(wait_seconds=wait_seconds)
-    for _ in range(5):
-        sim.grant(sim.claim())
-        sim.advance(0.09)
-        assert not sim.claims
-        sim.advance(0.01)
+def test_without_wait_seconds_a_worker_only_watches() -> None:
+    sim = Simulation(wait_seconds=0)
+    assert (slots(sim), watched(sim)) == ([], [("q", 15.0)])
+    sim.offer(sim.job("a"))
+    assert (slots(sim), watched(sim)) == ([], [("q", 15.0)])
+
+
+@pytest.mark.parametrize(("loss", "seconds"), [(None, 45), (Unconfirmed, 2), (SendFailed, 0.5)])
+def test_a_watch_that_may_be_lost_is_repeated(loss, seconds) -> None:
+    sim = Simulation(wait_seconds=0)
+    if loss is not None:
+        sim.step(loss((id_of(sim.watches[0]),)))
+    sim.advance(seconds - 0.1)
+    assert not sim.sent
+    sim.advance(0.11)
+    assert watched(sim) == [("q", 15.0)]
+
+
+def test_after_a_takeover_a_worker_tries_again_what_the_old_engine_has_rejected(caplog) -> None:
+    sim = Simulation(wait_seconds=0)
+    sim.reject(sim.watches[0])
+    sim.advance(1)
+    assert (slots(sim), watched(sim)) == ([("q", 4, 0.0)], [])
+    sim.reject(sim.claim())
+    assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR"]
+    sim.take_over()
+    sim.advance(0.5)
+    sim.grant(sim.claim())
+    assert watched(sim) == [("q", 15.0)]
 
 
 def test_slots_are_claimed_together_with_the_reports_that_freed_them() -> None:
     sim = Simulation(concurrency=3)
     a, b = sim.job("a"), sim.job("b")
     sim.grant(sim.claim(), a, b)
-    assert slots(sim) == [("q", 1, 5.0)]
+    assert slots(sim) == [("q", 1, 2.0)]
     sim.grant(sim.claim(), sim.job("c"), more_due=True)
     assert not sim.claims
     sim.end(a)
@@ -72,14 +100,16 @@ def test_a_grant_in_several_replies_reserves_its_slots_until_the_last() -> None:
     assert not sim.claims
     sim.grant(claim, job, sim.job("b"))
     assert [job.job_id for job in sim.started] == ["q/b"], "the repeated job is not started twice"
-    assert slots(sim) == [("q", 1, 5.0)]
+    assert slots(sim) == [("q", 1, 2.0)]
 
 
 def test_a_takeover_repeats_the_claims_that_waited_at_the_old_engine() -> None:
     sim = Simulation(Strict(["q", "r"]))
     sim.take_over("q")
-    assert slots(sim) == [("q", 1, 5.0)], "the claim in the other partition still waits"
-    sim.grant(sim.claim("q"), sim.job("a"), more_due=True)
+    assert (slots(sim), watched(sim)) == ([], [("q", 15.0)]), "the claim in the other partition still waits"
+    sim.take_over("q")
+    assert watched(sim) == [("q", 15.0)]
+    sim.offer(sim.job("a"), more_due=True)
     assert slots(sim) == [("q", 2, 0.0)]
     sim.take_over("q")
     sim.advance(1.9)
@@ -88,14 +118,16 @@ def test_a_takeover_repeats_the_claims_that_waited_at_the_old_engine() -> None:
     assert slots(sim) == [("q", 2, 0.0)], "unless a crash of the log has lost it"
 
 
-@pytest.mark.parametrize("wait_seconds", [0, 5])
+@pytest.mark.parametrize("wait_seconds", [0, 1])
 def test_a_claim_that_the_log_has_not_confirmed_is_repeated_2_s_after_its_wait(wait_seconds) -> None:
     sim = Simulation(wait_seconds=wait_seconds)
+    if not wait_seconds:
+        sim.announce()
     sim.step(Unconfirmed((id_of(sim.claim()),)))
     sim.advance(wait_seconds + 1.9)
-    assert not sim.claims
+    assert not sim.sent
     sim.advance(0.1)
-    assert slots(sim) == [("q", 4, wait_seconds)]
+    assert (slots(sim), watched(sim)) == (([], [("q", 15.0)]) if wait_seconds else ([("q", 4, 0)], []))
 
 
 def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:
@@ -108,7 +140,7 @@ def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> N
     sim.step(Answered(replace(granting(sim.claim()).answer, needs_policies=True)))
     assert sim.claim().policies == policies
     sim.take_over()
-    assert sim.claim().policies == policies
+    assert sim.watches[0].policies == policies
     assert Simulation(retries={"charge": RetryPolicy(2)}).claim().policies_id != first.policies_id
 
 
@@ -129,10 +161,10 @@ def test_with_a_high_concurrency_a_backlog_is_claimed_and_reported_in_two_halves
 def test_a_claim_without_a_reply_is_repeated_30_s_after_its_wait() -> None:
     sim = Simulation(concurrency=1)
     lost = sim.claim()
-    sim.advance(34.9)
-    assert not sim.claims
+    sim.advance(31.9)
+    assert not sim.sent
     sim.advance(0.1)
-    sim.grant(sim.claim(), sim.job("a"))
+    sim.offer(sim.job("a"))
     sim.grant(lost, sim.job("b"))  # after all
     assert not sim.started
     assert sim.reported == [("q/b", "Returned")]
@@ -167,6 +199,7 @@ def test_a_grant_renews_the_wait_of_later_claims_unless_they_are_in_doubt(is_in_
 
 def test_after_an_outage_has_delayed_a_large_grant_a_lost_claim_is_repeated_at_the_takeover() -> None:
     sim = Simulation(concurrency=1, wait_seconds=0, lease_seconds=600)
+    sim.announce()
     delayed = sim.claim()
     sim.advance(35)
     sim.grant(delayed, sim.job("a", payload=b"1" * 200_000), more_due=True)
@@ -210,14 +243,14 @@ def test_a_failed_claim_is_repeated_after_half_a_second(problem: str) -> None:
     else:
         sim.step(SendFailed((id_of(sim.claim()),)))
     sim.advance(0.4)
-    assert not sim.claims
-    sim.advance(0.1)
-    assert slots(sim) == [("q", 4, 5.0)]
+    assert not sim.sent
+    sim.advance(0.1 if problem == "not sent" else 0.6)
+    assert [claim.queue for claim in sim.commands(Claim)] == ["q"]
 
 
 def test_each_idle_queue_reserves_one_slot_and_a_busy_one_gets_the_others() -> None:
     sim = Simulation(Strict(["a", "b"]), concurrency=10)
-    assert slots(sim) == [("a", 1, 5.0), ("b", 1, 5.0)]
+    assert slots(sim) == [("a", 1, 2.0), ("b", 1, 2.0)]
     sim.grant(sim.claim("b"), sim.job("1", "b"), more_due=True)
     assert slots(sim) == [("b", 8, 0.0)]
 
@@ -226,10 +259,13 @@ def test_a_backlog_gets_the_slots_that_idle_queues_reserve() -> None:
     sim = Simulation(Strict(["a", "b", "c"]), concurrency=3)
     a, b, c = sim.claims
     sim.grant(b, sim.job("1", "b"), more_due=True)
-    assert slots(sim) == [("a", 1, 0.0), ("c", 1, 0.0)], "these replace the claims that wait"
-    ends = sim.claims
-    sim.step(*(granting(claim) for claim in (a, c, *ends)))
-    assert slots(sim) == [("b", 2, 0.0)]
+    assert (slots(sim), watched(sim)) == ([], [("a", 15.0)]), "the watch replaces the long poll"
+    sim.grant(a)
+    assert slots(sim) == [("b", 1, 0.0)]
+    sim.grant(sim.claim("b"), sim.job("2", "b"), more_due=True)
+    assert watched(sim) == [("c", 15.0)]
+    sim.grant(c)
+    assert slots(sim) == [("b", 1, 0.0)]
 
 
 def test_strict_order_gives_a_free_slot_to_the_first_queue_with_a_backlog() -> None:
@@ -241,35 +277,13 @@ def test_strict_order_gives_a_free_slot_to_the_first_queue_with_a_backlog() -> N
     assert slots(sim) == [("a", 1, 0.0)]
 
 
-@pytest.mark.parametrize(
-    ("idle", "concurrency", "reply_seconds"), [(8, 1, 0.15), (8, 4, 0.15), (50, 1, 0.005)]
-)
-def test_idle_queues_do_not_keep_a_backlog_waiting(idle: int, concurrency: int, reply_seconds: float) -> None:
-    sim = Simulation(Strict([*map(str, range(idle)), "backlog"]), concurrency=concurrency)
-    sent = sim.claims
-    granted = 0
-    for number in range(100):
-        claims, sent = sent, []
-        for claim in claims:
-            jobs = [sim.job(f"{number}-{slot}", "backlog") for slot in range(claim.max_jobs)]
-            jobs = jobs if claim.queue == "backlog" else []
-            sim.grant(claim, *jobs, more_due=bool(jobs))
-            sent += sim.claims
-            for job in jobs:
-                sim.end(job)
-                sent += sim.claims
-            granted += len(jobs)
-        sim.advance(reply_seconds)
-        sent += sim.claims
-    assert granted > 10, "each idle queue takes one slot before the backlog gets the next"
-
-
 def drain(sim: Simulation, due: dict[str, int], *, run=0.0, trip=0.005) -> Iterator[Counter[str]]:
     """Grant claims from the `due` jobs of each queue, and end the jobs. Yields the grants of each round."""
-    claims = sim.claims
+    claims, watches = sim.claims, sim.last_watches
     for turn in itertools.count():
         sim.now += trip
-        replies, jobs = [], []
+        replies = [granting(watches.pop(queue), more_due=True) for queue in list(watches) if due[queue]]
+        jobs = []
         for claim in claims:
             count = min(claim.max_jobs, due[claim.queue])
             due[claim.queue] -= count
@@ -316,10 +330,10 @@ def test_the_first_job_of_an_idle_queue_does_not_wait_for_the_turns_of_the_other
     rounds = drain(sim, due, run=1.0)
     assert next(rounds) == Counter("abcdefg")
     due["idle"] = 1
-    assert next(rounds)["idle"] == 1
+    assert next(rounds)["idle"] + next(rounds)["idle"] == 1, "it is announced, and then claimed"
     assert all(sum(next(rounds).values()) >= 9 for _ in range(20)), "it reserves no more than a slot"
     due["idle"] = 1
-    assert next(rounds)["idle"] == 1
+    assert next(rounds)["idle"] + next(rounds)["idle"] == 1
 
 
 @pytest.mark.parametrize(
@@ -356,18 +370,15 @@ def test_a_worker_asks_for_prefetch_while_it_would_help(run, trip, prefetch, is_
     assert not all(needs[125:]), "each measurement counts only for a moment"
 
 
-def test_with_one_slot_the_queues_are_polled_in_turns() -> None:
+def test_with_one_slot_the_more_urgent_queue_is_asked_first() -> None:
     sim = Simulation(Strict(["a", "b"]), concurrency=1)
-    assert slots(sim) == [("a", 1, 0.25)]
-    first = sim.claim("a")
-    sim.advance(0.25)
-    sim.grant(first)
-    assert slots(sim) == [("b", 1, 0.25)]
-    job = sim.job("1", "b")
-    sim.grant(sim.claim("b"), job, more_due=True)
-    sim.advance(1)
+    assert (slots(sim), watched(sim)) == ([("a", 1, 0.0)], [("b", 15.0)])
+    sim.grant(sim.claim("a"))
+    assert (slots(sim), watched(sim)) == ([], [("a", 15.0)])
+    sim.offer(job := sim.job("1", "b"), more_due=True)
+    sim.announce("a")
     sim.end(job)
-    assert slots(sim) == [("a", 1, 0.0)], "the more urgent queue is still asked first"
+    assert slots(sim) == [("a", 1, 0.0)]
     sim.grant(sim.claim("a"))
     assert slots(sim) == [("b", 1, 0.0)]
 
@@ -375,35 +386,37 @@ def test_with_one_slot_the_queues_are_polled_in_turns() -> None:
 def test_no_more_jobs_are_claimed_than_can_run() -> None:
     random = Random(7)  # noqa: S311
     sim = Simulation(Weighted({"a": 3, "b": 2, "c": 1}), concurrency=7)
-    claims: list[Claim] = sim.claims
+    claims: list[Claim] = sim.commands(Claim)
     running: list[Grant] = []
 
-    def send(new: list[Claim]) -> None:
-        """The engine replies to a claim that waits when the worker claims from that queue again."""
-        for claim in new:
+    def send() -> None:
+        """A new claim replaces the one that waits. The engine replies to that."""
+        for claim in sim.commands(Claim):
             replaced = [old for old in claims if old.queue == claim.queue and old.wait_seconds]
             claims.append(claim)
             for old in replaced:
                 claims.remove(old)
                 sim.grant(old)
-                send(sim.claims)
+                send()
 
+    granted = 0
     for turn in range(300):
         if claims:
             claim = claims.pop(random.randrange(len(claims)))
-            jobs = [
-                sim.job(f"{turn}-{number}", claim.queue)
-                for number in range(random.randint(0, claim.max_jobs))
-            ]
-            sim.grant(claim, *jobs, more_due=bool(jobs) and random.random() < 0.3)
+            count = 0 if claim.watch else random.randint(0, claim.max_jobs)
+            jobs = [sim.job(f"{turn}-{number}", claim.queue) for number in range(count)]
+            sim.grant(claim, *jobs, more_due=claim.watch or (bool(jobs) and random.random() < 0.3))
             assert sim.started == jobs
             running += jobs
-            send(sim.claims)
+            granted += count
+            send()
         if running and turn % 2:
             sim.end(running.pop(0))
-            send(sim.claims)
-            sim.confirm(sim.reports[0])
-            send(sim.claims)
-        assert len(running) + sum(claim.max_jobs for claim in claims) <= 7
+            reports = sim.reports
+            send()
+            sim.confirm(reports[0])
+            send()
+        assert len(running) + sum(claim.max_jobs for claim in claims if not claim.watch) <= 7
         sim.advance(0.11)
-        send(sim.claims)
+        send()
+    assert granted > 50

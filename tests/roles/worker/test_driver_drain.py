@@ -14,8 +14,8 @@ def test_an_idle_worker_withdraws_its_claim_and_ends() -> None:
     sim = Simulation()
     waiting = sim.claim()
     sim.step(Drain(30))
-    withdrawal = sim.claim()
-    assert (withdrawal.max_jobs, withdrawal.wait_seconds) == (1, 0)
+    (withdrawal,) = sim.watches
+    assert (sim.claims, withdrawal.wait_seconds) == ([], 0)
     sim.grant(waiting, sim.job("a"))
     assert not sim.started
     assert sim.reported == [("q/a", "Returned")]
@@ -119,6 +119,7 @@ def test_a_stopping_worker_repeats_a_report_until_it_is_durable(is_durable, repe
 
 def test_a_stopping_worker_awaits_a_grant_although_its_claim_is_in_doubt() -> None:
     sim = Simulation(wait_seconds=0)
+    sim.announce()
     claim = sim.claim()
     sim.step(Drain(30))
     sim.step(Unconfirmed((id_of(claim),)))

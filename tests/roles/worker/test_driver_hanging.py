@@ -29,6 +29,7 @@ def test_a_hanging_handler_is_reported_and_loses_its_slot(caplog: pytest.LogCapt
     (row,) = sim.reports[0].outcomes
     assert isinstance(row, Failure)
     assert row.error == "TimedOut: the attempt took longer than 30 s, and its handler did not stop."
+    sim.announce()
     assert sim.claim().max_jobs == 1
     (alarm,) = [record for record in caplog.records if record.levelno == logging.CRITICAL]
     assert "q/a (w), running for 35 s" in alarm.getMessage()

@@ -108,6 +108,7 @@ def test_a_lease_that_is_not_renewed_stops_the_handler_and_reports_nothing() -> 
     sim.advance(20)
     sim.renew(sim.heartbeats[0], lost=["q/lost"])
     assert sim.stopped == [(key_of(lost), "LEASE_LOST")]
+    sim.announce()
     assert not sim.claims, "its slot is occupied until the handler has ended"
     sim.end(lost)
     assert not sim.reports

@@ -46,33 +46,28 @@ def test_the_next_suspect_starts_once_the_outcome_of_the_last_is_safe():
     assert sim.started == [second]
 
 
-def test_no_claim_is_parked_while_a_suspect_runs_but_other_jobs_go_on():
+def test_no_long_poll_is_sent_while_a_suspect_runs_but_other_jobs_go_on():
     sim = Simulation(Strict(["q", "r"]))
     parked = sim.claim("r")
     sim.grant(sim.claim(), job := suspect(sim, "a"))
-    for claim in (parked, sim.claim("r")):
-        assert not sim.started
-        sim.grant(claim)
+    assert (sim.started, [watch.queue for watch in sim.watches]) == ([], ["r"])
+    sim.grant(parked)
     assert sim.started == [job]
     sim.advance(5)
-    assert [claim.wait_seconds for claim in sim.claims] == [0, 0]
-    other = sim.claim("r")
-    sim.grant(sim.claim(), healthy := sim.job("b"))
-    assert sim.started == [healthy]
-    sim.grant(other)
-    assert not sim.claims, "an empty queue is not asked without a pause"
+    assert (sim.claims, [watch.queue for watch in sim.watches]) == ([], ["q"])
+    sim.offer(healthy := sim.job("b"))
+    assert (sim.started, sim.claims) == ([healthy], [])
 
 
 def test_a_suspect_that_never_ends_does_not_block_the_others_for_ever():
     sim = Simulation(lease_seconds=7_200)
     sim.grant(sim.claim(), suspect(sim, "a"))
     sim.advance(590)
-    sim.grant(sim.claims[-1], suspect(sim, "b"))
+    sim.offer(suspect(sim, "b"))
     assert sim.reported == [("q/b", "Returned")]
-    claim = sim.claim()
     sim.confirm(sim.reports[0])
     sim.advance(10)
-    sim.grant(claim, job := suspect(sim, "b"))
+    sim.offer(job := suspect(sim, "b"))
     assert sim.started == [job]
 
 
@@ -93,7 +88,9 @@ def test_claims_do_not_pause_for_suspects_that_have_attempts_left():
     sim = Simulation()
     (job := suspect(sim, "a")).attempt = 3
     sim.grant(sim.claim(), job)
-    assert (sim.started, sim.claim().wait_seconds) == ([job], 0)
+    assert sim.started == [job]
+    sim.announce()
+    assert sim.claim().wait_seconds == 0
 
 
 @pytest.mark.parametrize(("field", "value"), [("deadline", NOW + 20 * SECOND), ("returned", 120)])
@@ -108,7 +105,7 @@ def test_after_an_outage_all_jobs_resume_at_once():
     sim = Simulation()
     sim.run("lost")
     sim.advance(61)
-    sim.grant(sim.claims[-1], *(jobs := [suspect(sim, key) for key in "ab"]))
+    sim.offer(*(jobs := [suspect(sim, key) for key in "ab"]))
     assert sim.started == jobs
 
 
@@ -120,7 +117,7 @@ def test_healthy_jobs_of_a_worker_that_was_killed_twice_run_together(max_expirie
         job.retry, job.expired, job.attempt = RetryPolicy(max_attempts=1, max_expiries=max_expiries), 2, 3
     sim.grant(sim.claim(), *jobs[:2])
     assert (sim.started, sim.reports) == (jobs[:2], [])
-    sim.grant(sim.claim(), jobs[2])
+    sim.offer(jobs[2])
     assert (sim.started, sim.reports) == (jobs[2:], [])
 
 
@@ -136,13 +133,11 @@ def test_in_its_last_two_leases_a_suspect_meets_no_other_whatever_its_policy(spa
 
 def run_at_a_rate(suspects, seconds, token_seconds, tokens):
     """Grant one job for each token, due suspects first. Returns their starts, and the unused tokens."""
-    sim = Simulation(concurrency=50, lease_seconds=86_400)
+    sim = Simulation(concurrency=50, lease_seconds=86_400, wait_seconds=0)
     due, releases = dict.fromkeys(range(suspects), 0), [0] * suspects
-    claims, ends, starts, spare = sim.claims, [], [], 0
+    ends, starts, spare = [], [], 0
 
     def settle():
-        nonlocal claims
-        claims = sim.claims or claims
         for job in sim.started:
             starts.append(now)
             ends.append((now + seconds, job))
@@ -164,8 +159,9 @@ def run_at_a_rate(suspects, seconds, token_seconds, tokens):
             job.lease_expiry, job.returned = Instant((now + 86_400) * SECOND), releases[number]
             job.attempt += releases[number]
         spare += not jobs
-        sim.grant(claims[-1], *jobs)
-        settle()
+        if jobs:
+            sim.offer(*jobs)
+            settle()
         sim.advance(token_seconds)
         settle()
     return starts, spare
@@ -185,5 +181,5 @@ def test_a_released_suspect_is_back_before_its_deadline():
     sim.advance(300)
     (job := suspect(sim, "b")).lease_expiry = Instant(NOW + 7_200 * SECOND)
     job.deadline = Instant(NOW + 100 * SECOND)
-    sim.grant(sim.claims[-1], job)
+    sim.offer(job)
     assert sim.reports[0].outcomes[0].next_due == NOW + 70 * SECOND

@@ -9,14 +9,17 @@ import threading
 import time
 from types import SimpleNamespace
 
+import orjson
 import pytest
-from tests.roles.worker.installation import PARTITIONS, TOPICS, Installation
+from tests.roles.worker.installation import PARTITIONS, SECONDS, TOPICS, Installation
 
 from tidelog import App
 from tidelog.client.building.newjob import NewJob
 from tidelog.handler.context import JobContext
+from tidelog.inspection.active_workers import active_workers
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
 from tidelog.roles.worker import stalls
+from tidelog.roles.worker.driver import claims
 from tidelog.roles.worker.driver_port import Began
 from tidelog.roles.worker.pump import Pump
 from tidelog.roles.worker.registry import JobRegistry
@@ -304,3 +307,45 @@ async def test_a_stall_on_a_throttled_host_names_its_handler(monkeypatch, caplog
     monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 60))
     watch.check()
     assert line in caplog.text
+
+
+async def test_a_worker_without_a_free_slot_counts_as_busy_in_all_its_queues(
+    installation: Installation, monkeypatch
+) -> None:
+    release = asyncio.Event()
+
+    async def slow() -> None:
+        await release.wait()
+
+    monkeypatch.setattr(claims, "_WATCH_SECONDS", 0.05)
+    installation.job(slow)
+    commands = TopicPartition(TOPICS.commands, partition_of("other", PARTITIONS))
+    async with installation.running_worker(queues=("default", "other"), concurrency=1) as worker:
+        await installation.until(await installation.client.enqueue("slow"), Leased)
+        async with asyncio.timeout(SECONDS):
+            while not (found := await active_workers(installation.log, commands)).running.get("other"):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        release.set()
+    assert found.running["other"] == {worker.worker_id}
+
+
+async def test_the_id_of_its_policies_tells_a_worker_from_one_with_other_handlers(
+    installation: Installation,
+) -> None:
+    """Engines offer a released job to the other one."""
+
+    async def older() -> None: ...
+
+    async def newer() -> None: ...
+
+    commands = TopicPartition(TOPICS.commands, partition_of("default", PARTITIONS))
+    reader, ids = await installation.log.reader({commands: 0}), {}
+    for handler in (older, None, newer):
+        if handler is not None:
+            installation.job(handler)
+        async with installation.running_worker() as worker, asyncio.timeout(SECONDS):
+            while worker.worker_id not in ids:
+                sent = [orjson.loads(each.value) for each in await reader.read(max_records=99, timeout=1)]
+                ids |= {claim["worker_id"]: claim["policies_id"] for claim in sent}
+    first, same, other = ids.values()
+    assert first == same != other

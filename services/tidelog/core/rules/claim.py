@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heapreplace
+from collections.abc import Iterator
+from heapq import heappop, heappush
 from typing import Final
 
 from msgspec import UNSET
@@ -15,6 +16,7 @@ from tidelog.core.state.entities import JOB_FIELD_BYTES, Job
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
+from tidelog_events.identity import JobId
 from tidelog_events.instants import later
 from tidelog_events.jsontext import NULL
 from tidelog_events.replies import ClaimReply, Grant
@@ -36,6 +38,8 @@ _MAX_OVERDUE: Final = 1_000
 def claim(decision: Decision, command: Claim) -> None:
     """Grant due jobs. If there are none, park the claim, or reply without jobs if it does not wait.
 
+    A watch gets no job. It is parked until one is due.
+
     With `max_jobs=0`, which no client can send, a repeated claim still gets the jobs of the first one.
     """
     command = decision.state.policies.complete(command)
@@ -54,8 +58,10 @@ def claim(decision: Decision, command: Claim) -> None:
         _reply(decision, queue, command, [], needs_policies=True)
         return
     grants = _grant(decision, queue, command)
-    if grants or not command.wait_seconds:
+    if grants or not command.wait_seconds or (command.watch and queue.has_due_work(decision.now)):
         _reply(decision, queue, command, grants)
+        if grants and queue.told:  # tell the next watch if jobs are left, and otherwise end the head start
+            decision.wake_claims(queue.name)
     else:
         decision.state.parking.park(queue, command, later(decision.now, command.wait_seconds), decision.now)
 
@@ -65,7 +71,7 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
 
     Their leases are renewed for the full lease time, since the worker counts from its last claim.
     """
-    if command.command_id is None:
+    if command.command_id is None or command.watch:
         return []
     granted = queue.granted.get((command.worker_id, command.command_id))
     if granted is None:
@@ -87,23 +93,26 @@ def serve_parked(decision: Decision) -> None:
 
     After one part, the timer of each queue serves its other claims.
     """
-    state = decision.state
-    waiting = [(_first(queue).number, queue) for queue in decision.woken.values() if queue.parked]
-    heapify(waiting)
-    until = min(decision.size + decision.part_bytes, state.decision_bytes)
+    parking, now = decision.state.parking, decision.now
+    waiting: list[tuple[int, ParkedClaim, Queue, Iterator[ParkedClaim]]] = []
+
+    def add_next(queue: Queue, claims: Iterator[ParkedClaim]) -> None:
+        if (parked := next(claims, None)) is not None:
+            heappush(waiting, (parked.number, parked, queue, claims))
+        elif queue.parked:
+            parking.set_queue_timer(queue, now)
+
+    for queue in decision.woken.values():
+        add_next(queue, parking.to_serve(queue, now))
+    until = min(decision.size + decision.part_bytes, decision.state.decision_bytes)
     while waiting:
-        queue = waiting[0][1]
-        if decision.size > until or not queue.has_due_work(decision.now):
-            state.parking.set_queue_timer(queue, decision.now)
-            heappop(waiting)
+        _, parked, queue, claims = heappop(waiting)
+        if decision.size > until:
+            parking.queue_timers.set(queue.name, now)
             continue
-        parked = _first(queue)
-        state.parking.unpark(queue, parked)
+        parking.unpark(queue, parked)
         _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim))
-        if queue.parked:
-            heapreplace(waiting, (_first(queue).number, queue))
-        else:
-            heappop(waiting)
+        add_next(queue, claims)
 
 
 def wake_due_queues(decision: Decision) -> None:
@@ -122,18 +131,16 @@ def end_waits(decision: Decision) -> None:
         _reply(decision, queue, parked.claim, [])
 
 
-def _first(queue: Queue) -> ParkedClaim:
-    return next(iter(queue.parked.values()))
-
-
 def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     """Lease due jobs in claim order: as many as the claim asks for, and as the queue has room for."""
+    if command.watch:
+        return []
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
     step_bytes = 0
     prefetch = command.prefetch if command.prefetch and queue.settings.is_default else 0
     for number in range(min(command.max_jobs + prefetch, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
-        if prefetch and not _may_wait(queue.peek_due(decision.now), command):
+        if prefetch and not _may_wait(decision, queue.peek_due(decision.now), command):
             prefetch = 0
         if not prefetch and number >= command.max_jobs:
             break
@@ -168,12 +175,13 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     return grants
 
 
-def _may_wait(job: Job | None, command: Claim) -> bool:
+def _may_wait(decision: Decision, job_id: JobId | None, command: Claim) -> bool:
     """Whether a job can bear a lease under which it never starts. Its expiry must not end the job.
 
     A unique key treats a leased job as one that has begun, and could cancel it when it is returned. And
     a strict handler tells from `attempt` that a job with steps was just requeued.
     """
+    job = None if job_id is None else decision.state.jobs.whole(job_id)
     if job is None or job.attempt or (job.deadline, job.unique_key, job.journal) != (None, None, None):
         return False
     retry = job.retry if job.has_own_retry else (command.policies or {}).get(job.wire_name, job.retry)

@@ -110,6 +110,8 @@ def _end_attempt(
                     messages[job.job_id] = begun
                 return RowResult.WAIT_REFUSED
             wait = begun
+        elif row.reason is not None:
+            decision.state.parking.note_release(job.job_id, command.worker_id)
         if row.pause_queue and row.next_due is not None:
             pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
     if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:

@@ -1,4 +1,4 @@
-"""What a partition remembers about claims (docs/contract/queues.md).
+"""What a partition remembers about claims, and which parked claim is served next (docs/contract/queues.md).
 
 Nothing here is stored, so it does not survive a takeover.
 """
@@ -6,6 +6,7 @@ Nothing here is stored, so it does not survive a takeover.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -14,12 +15,20 @@ from msgspec.structs import replace
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog.core.state.timers import Timers
 from tidelog_events.commands import Claim
-from tidelog_events.identity import QueueName, WorkerId
-from tidelog_events.instants import Instant
+from tidelog_events.identity import JobId, QueueName, WorkerId
+from tidelog_events.instants import Instant, Micros, later
 from tidelog_events.retry import RetryPolicy
 
 _MAX_IDS: Final = 100
 """How many ids are remembered. All workers of one application send the same id."""
+_HEAD_START: Final = Micros(60_000)
+"""How long the watches that were told of a job have to claim it. Their workers may be dead or busy."""
+_FAN_OUT: Final = 5
+"""Each head start that passes multiplies the told watches by this, so 125 know of a job within 0.2 s."""
+_RELEASED_HEAD_START: Final = Micros(3 * _HEAD_START)
+"""The head start for a released job. If it goes to the wrong worker again, it waits for seconds."""
+_MAX_RELEASED_JOBS: Final = 2_000
+_MAX_RELEASERS: Final = 16
 
 
 @dataclass(slots=True)
@@ -31,7 +40,9 @@ class Parking:
     wait_timers: Timers[tuple[int, QueueName, WorkerId]] = field(default_factory=Timers)
     """When the claims time out, by number, queue and worker."""
     queue_timers: Timers[QueueName] = field(default_factory=Timers)
-    """When each of these queues can grant its next job."""
+    """When each of these queues can serve its next claim."""
+    releasers: OrderedDict[JobId, tuple[WorkerId, ...]] = field(default_factory=OrderedDict)
+    """The workers that could not run a job, for the jobs that were released last."""
     next_number: int = 0
 
     def park(self, queue: Queue, claim: Claim, until: Instant, now: Instant) -> None:
@@ -52,8 +63,59 @@ class Parking:
             self.queue_timers.set(queue.name, None)
 
     def set_queue_timer(self, queue: Queue, now: Instant) -> None:
-        """Wake the parked claims of a queue when its first job is due, unless no job may be leased."""
-        self.queue_timers.set(queue.name, queue.next_grant(now))
+        """Wake the parked claims of a queue when its first job is due, or when a head start ends."""
+        if queue.told and not queue.has_due_work(now):
+            queue.told = 0
+        self.queue_timers.set(queue.name, queue.remind_at if queue.told else queue.next_grant(now))
+
+    def note_release(self, job_id: JobId, worker_id: WorkerId) -> None:
+        """Remember that a worker could not run a job."""
+        self.releasers[job_id] = (*self.releasers.pop(job_id, ()), worker_id)[-_MAX_RELEASERS:]
+        if len(self.releasers) > _MAX_RELEASED_JOBS:
+            self.releasers.popitem(last=False)
+
+    def to_serve(self, queue: Queue, now: Instant) -> Iterator[ParkedClaim]:
+        """The claims to reply to while a queue has due jobs. The caller unparks and serves each.
+
+        A watch takes no job, so telling all would make all workers claim. One is told, and more only if the
+        jobs are still due after its head start.
+        """
+        is_late = queue.told > 0 and now >= queue.remind_at
+        most = _FAN_OUT * queue.told if is_late else queue.told + 1
+        while queue.parked and queue.told < most and queue.has_due_work(now):
+            job_id = queue.peek_due(now) if self.releasers else None
+            releasers = None if job_id is None else self.releasers.get(job_id)
+            if releasers and queue.told and not is_late:
+                return
+            parked = _least_like(queue, releasers) if releasers else _in_turn(queue, is_late=is_late)
+            if parked.claim.watch:
+                if is_late or not queue.told:
+                    queue.remind_at = later(now, _RELEASED_HEAD_START if releasers else _HEAD_START)
+                queue.told += 1
+            yield parked
+
+
+def _in_turn(queue: Queue, *, is_late: bool) -> ParkedClaim:
+    """The oldest parked claim, but the oldest long poll overtakes the watches if its worker is idle.
+
+    That saves a round trip. If a busy worker overtook them too, one process would get all jobs, since only
+    the workers that have just had a job send long polls.
+    """
+    first = next(iter(queue.parked.values()))
+    if first.claim.watch:
+        poll = next((each for each in queue.parked.values() if not each.claim.watch), None)
+        if poll is not None and (is_late or not queue.is_leased_by(poll.claim.worker_id)):
+            return poll
+    return first
+
+
+def _least_like(queue: Queue, releasers: tuple[WorkerId, ...]) -> ParkedClaim:
+    """The oldest claim of another worker, if possible of one with other handlers, as after a deploy."""
+    ids = [queue.parked[each].claim.policies_id for each in releasers if each in queue.parked]
+    return min(
+        queue.parked.values(),
+        key=lambda each: (each.claim.worker_id in releasers, each.claim.policies_id in ids),
+    )
 
 
 class KnownPolicies:

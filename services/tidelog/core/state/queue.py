@@ -49,6 +49,10 @@ class Queue:
     """Its leased jobs by worker and claim, except for claims without a `command_id`."""
     parked: dict[WorkerId, ParkedClaim] = field(default_factory=dict)
     """Its parked claims, in the order of parking."""
+    told: int = 0
+    """How many watches were told of due jobs, since it last had none."""
+    remind_at: Instant = Instant(0)
+    """When the head start of those watches ends."""
     signals: dict[str, dict[JobId, None]] = field(default_factory=dict)
     """Its jobs that wait for a signal, by the signal's key."""
     unique: dict[str, dict[JobId, None]] = field(default_factory=dict)
@@ -97,6 +101,10 @@ class Queue:
             del jobs[job.job_id]
             if not jobs:
                 del self.granted[claim]
+
+    def is_leased_by(self, worker_id: WorkerId) -> bool:
+        """Whether a worker holds one of its jobs, from a claim with a `command_id`."""
+        return any(owner == worker_id for owner, _ in self.granted)
 
     @property
     def room(self) -> int:
@@ -198,10 +206,12 @@ class Queue:
         ready = self._find_due(now)
         return None if ready is None else self._jobs[heappop(ready)[2]]
 
-    def peek_due(self, now: Instant) -> Job | None:
-        """The job that `take_due` would remove, in a queue without turns."""
+    def peek_due(self, now: Instant) -> JobId | None:
+        """The job that `take_due` would remove."""
+        if self.turns is not None:
+            return self.turns.peek() if self._has_due_job(now) else None
         ready = self._find_due(now)
-        return None if ready is None else self._jobs.whole(ready[0][2])
+        return None if ready is None else ready[0][2]
 
     def has_due_work(self, now: Instant) -> bool:
         """Whether a claim would be granted a job now."""

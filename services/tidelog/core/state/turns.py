@@ -134,7 +134,7 @@ class _Lane:
 
 
 class Turns:
-    """The lanes of a queue. `has_next` must come before `take`, `next_token` and `has_full_key`."""
+    """The lanes of a queue. `has_next` must come before `peek`, `take`, `next_token` and `has_full_key`."""
 
     __slots__ = (
         "_buckets",
@@ -229,6 +229,10 @@ class Turns:
             if first is not None and first.turn is heap[0]:
                 return True
             heappop(heap)
+
+    def peek(self) -> JobId:
+        """The job that `take` would remove."""
+        return self._lanes[self._heap[0][-1]].due[0][2]
 
     def take(self) -> AnyJob:
         """Remove the next job, which the caller leases."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 
 from tidelog_events.errors import TidelogError
@@ -50,17 +50,17 @@ class Strict(DispatchPolicy):
         self._queues = tuple(_checked(queue) for queue in queues)
         if not self._queues or len(set(self._queues)) < len(self._queues):
             raise BadDispatch(f"A worker needs at least one queue, and each only once, not {list(queues)}.")
+        self._rank = _ranks(self._queues)
 
     @property
     def queues(self) -> tuple[QueueName, ...]:
         return self._queues
 
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
-        first = next((queue for queue in self._queues if queue in candidates), None)
-        return {} if first is None or slots <= 0 else {first: slots}
+        return {min(candidates, key=self._rank): slots} if candidates and slots > 0 else {}
 
     def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:  # noqa: ARG002
-        return next(queue for queue in self._queues if queue in shares)
+        return min(shares, key=self._rank)
 
 
 class Weighted(DispatchPolicy):
@@ -84,6 +84,7 @@ class Weighted(DispatchPolicy):
         self._owed = dict.fromkeys(self._weights, 0)
         self._turn: tuple[QueueName | None, float] = None, -inf
         self._by_weight = tuple(sorted(self._weights, key=lambda queue: -self._weights[queue]))
+        self._rank = _ranks(self._by_weight)
 
     @property
     def queues(self) -> tuple[QueueName, ...]:
@@ -91,7 +92,7 @@ class Weighted(DispatchPolicy):
 
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
         shares: dict[QueueName, int] = {}
-        eligible = [queue for queue in self._by_weight if queue in candidates]
+        eligible = sorted(candidates, key=self._rank)
         if not eligible:
             return shares
         total = sum(self._weights[queue] for queue in eligible)
@@ -118,6 +119,10 @@ class Weighted(DispatchPolicy):
         for name, share in self.share(jobs, candidates).items():
             self._owed[name] += share
             self._owed[queue] -= share
+
+
+def _ranks(queues: Sequence[QueueName]) -> Callable[[QueueName], int]:
+    return {queue: rank for rank, queue in enumerate(queues)}.__getitem__
 
 
 def _checked(queue: str) -> QueueName:

@@ -54,7 +54,8 @@ class WorkerSettings:
         concurrency: how many jobs run at once.
         lease_seconds: how long a job stays with a worker that stops responding. Running workers renew their
             leases after a third of this time.
-        wait_seconds: how long a claim waits at the engine for a job. At most a quarter of the lease is used.
+        wait_seconds: how long a claim waits at the engine for the next job of a busy queue. At most 2 s
+            and a quarter of the lease are used. Quiet queues are watched instead.
         grace_seconds: how long running jobs may continue after a stop.
         cancel_by_exception: whether the async handler of a cancelled job gets an `asyncio.CancelledError`.
             Otherwise only `ctx.cancelled` is set.

@@ -82,9 +82,7 @@ class Worker:
         self._metrics = metrics
         self._policy = settings.policy(registry.queues)
         self._worker_id = new_worker_id()
-        self._pump = Pump(
-            open_log, topics, self._worker_id, settings, self._policy, limits, registry.retries, probe
-        )
+        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy, limits, registry, probe)
 
     @property
     def worker_id(self) -> WorkerId:

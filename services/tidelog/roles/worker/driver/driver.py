@@ -11,7 +11,7 @@ two records per batch.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from math import ceil, inf
 from typing import assert_never
@@ -101,7 +101,8 @@ class Driver:
         retries: the retry policies of the handlers, by wire name.
         hard_timeout, until_empty: see `WorkerLimits`.
         engines: is told of grants and takeovers.
-        may_crash: whether a job can kill this worker, so that suspects must be kept apart.
+        job_types: the wire names of the handlers.
+        may_crash: whether this worker can die, so that suspects must be kept apart, and long polls short.
 
     Attributes:
         failure: why the worker has to be restarted; None if it does not.
@@ -120,6 +121,7 @@ class Driver:
         hard_timeout: bool = False,
         until_empty: bool = False,
         engines: EngineNotes | None = None,
+        job_types: Collection[str] = (),
         may_crash: bool = True,
     ) -> None:
         self._until_empty = until_empty
@@ -134,7 +136,15 @@ class Driver:
         self._reports = Reports(worker_id, partitions, self._next_id, settings.lease_seconds)
         self._prefetched = Prefetched(settings, self._reports)
         self._claims = Claims(
-            worker_id, settings, policy, partitions, self._next_id, retries or {}, self._prefetched.wanted
+            worker_id,
+            settings,
+            policy,
+            partitions,
+            self._next_id,
+            retries or {},
+            self._prefetched.wanted,
+            job_types,
+            may_crash=may_crash,
         )
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions, hard_timeout=hard_timeout)
@@ -154,6 +164,11 @@ class Driver:
     def running(self) -> int:
         """Slots with a running handler."""
         return self._attempts.running
+
+    @property
+    def is_full(self) -> bool:
+        """Whether all slots have a running handler."""
+        return self._attempts.running >= self._settings.concurrency
 
     @property
     def is_idle(self) -> bool:
@@ -223,7 +238,7 @@ class Driver:
             free = self._settings.concurrency - self._attempts.running
             if self._max_jobs is not None:
                 free = min(free, self._max_jobs - self._attempts.started)
-            claims = self._claims.take(free - self._claims.reserved, self._max_batch, now)
+            claims = self._claims.take(free, self._max_batch, now)
         commands = self._attempts.take_heartbeats(now)
         if self._prefetched.return_at == inf or not self._reports.can_wait(self._prefetched.delays, now):
             commands += self._reports.take(self._max_batch + self._settings.prefetch, now)
@@ -331,7 +346,7 @@ class Driver:
         suspects, claims = self._suspects, self._claims
         for ready in suspects.advance(now, has_claims=claims.are_open, is_stopping=not self._takes_jobs):
             self._start(*ready, now)
-        claims.may_park = not suspects.chosen
+        claims.may_poll = not suspects.chosen
 
     def _start_prefetched(self, now: float) -> None:
         slots = self._settings.concurrency - self._claims.reserved - len(self._suspects.waiting)
@@ -367,12 +382,13 @@ class Driver:
             )
 
     def _take_rejection(self, reply: InvalidReply, now: float) -> None:
-        logger.error(
-            "An engine rejected a command of this worker as invalid: %s. If their releases differ, upgrade "
-            "the older one.",
-            reply.message,
-        )
-        self._claims.reject(command_id := reply.command_id)
+        if not self._claims.fall_back(reply):
+            logger.error(
+                "An engine rejected a command of this worker as invalid: %s. If their releases differ, "
+                "upgrade the older one.",
+                reply.message,
+            )
+        command_id = reply.command_id
         if command_id is not None and not self._claim_or_heartbeat_failed(command_id, now):
             self._attempts.reject(self._reports.reject(command_id), reply.message, now)
 

@@ -5,10 +5,10 @@ until none has an attempt left. A *suspect* is a job that has lost two leases in
 healthy, so they run together while they can afford more losses. In its last two leases a suspect runs alone:
 its process releases all other suspects, since any of them may be the poison job.
 
-A suspect loses an attempt even if it is only leased when the process dies, and the parked claim of a dead
+A suspect loses an attempt even if it is only leased when the process dies, and the long poll of a dead
 process is still granted jobs. So the chosen ones start when the engine has the others back and no claim is
-open, and no claim is parked while they run. If a suspect cannot afford another loss, the process also claims
-nothing for a moment.
+open, and no long poll is sent while they run. If a suspect cannot afford another loss, the process also
+claims nothing for a moment.
 """
 
 from __future__ import annotations

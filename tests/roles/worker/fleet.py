@@ -1,0 +1,183 @@
+"""Real drivers and the real core on virtual time. Each command and each reply takes half a round trip."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+
+import orjson
+
+from tidelog.core.decision import OutgoingReply
+from tidelog.core.installation import Installation
+from tidelog.roles.worker.driver.driver import Driver
+from tidelog.roles.worker.driver_port import Answered, Drain, Ended, LeaseKey, Start
+from tidelog.roles.worker.outcomes import returned, succeeded
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog_events.codec import decode_reply, encode_command, encode_reply
+from tidelog_events.commands import Claim
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.parsing import invalid, parse_command, read_object
+from tidelog_events.transitions import Leased, Returned
+
+PARTITIONS = 4
+
+
+@dataclass
+class FleetWorker:
+    """A worker. While `is_alive` is false it does nothing, and its replies wait for it."""
+
+    name: str
+    driver: Driver
+    queues: tuple[str, ...]
+    slots: int
+    job_types: tuple[str, ...]
+    is_alive: bool = True
+    events: list = field(default_factory=list)
+    wake: float = inf
+    free_since: float = 0.0
+    """Since when it has had a free slot; `inf` while it has none."""
+
+
+class Fleet:
+    """An installation with workers. A job's payload is the seconds that it runs.
+
+    Attributes:
+        claims: each claim that was sent, with its time.
+        due, started: the times of each job.
+        ran_on: the worker of each job.
+        waits: for each job, for how long it was due while one worker of its queue had a free slot.
+        unknown_fields: the fields that the engines reject, as those of earlier releases do.
+    """
+
+    def __init__(self, trip=0.008, unknown_fields=()):
+        self.now, self.trip, self.unknown_fields = 0.0, trip, unknown_fields
+        self.installation = Installation(PARTITIONS, now=Instant(0))
+        self.workers: dict[str, FleetWorker] = {}
+        self.claims: list[tuple[float, Claim]] = []
+        self.events = []
+        self.due, self.started, self.ran_on, self.waits = {}, {}, {}, {}
+        self._agenda, self._numbers = [], itertools.count()
+
+    def add_worker(self, declared, *, job_types=("job",), until_empty=False, **settings):
+        name, settings = f"w{len(self.workers)}", WorkerSettings(**settings)
+        policy = settings.policy(tuple(declared))
+        driver = Driver(
+            name, name, settings, policy, PARTITIONS, until_empty=until_empty, job_types=job_types
+        )
+        worker = FleetWorker(
+            name, driver, policy.queues, settings.concurrency, job_types, free_since=self.now
+        )
+        self.workers[name] = worker
+        self.tell(worker)
+        return worker
+
+    def enqueue(self, queue, seconds=0.0, *, job_type="job", **fields):
+        job_id = f"{queue}/{len(self.due)}"
+        self.due[job_id] = self.now
+        self.command(type="enqueue", job_id=job_id, wire_name=job_type, payload=seconds, **fields)
+        return job_id
+
+    def command(self, **fields):
+        self._decide([orjson.dumps(fields)])
+
+    def stop(self, worker):
+        self.tell(worker, Drain(30.0))
+
+    def run(self, seconds):
+        end = self.now + seconds
+        while True:
+            timer = self.installation.next_timer()
+            timer = inf if timer is None else timer / SECOND
+            action = self._agenda[0][0] if self._agenda else inf
+            if min(timer, action) > end:
+                self.now = end
+                return
+            self.now = max(self.now, min(timer, action))
+            if timer <= action:
+                self._decide([])
+            else:
+                heapq.heappop(self._agenda)[2]()
+
+    def delay(self, job_id):
+        return self.started.get(job_id, inf) - self.due[job_id]
+
+    def claims_since(self, time):
+        return [claim for at, claim in self.claims if at >= time]
+
+    @property
+    def leases(self):
+        return Counter(event.worker_id for event in self.events if isinstance(event, Leased))
+
+    @property
+    def released(self):
+        return [event.job_id for event in self.events if isinstance(event, Returned)]
+
+    def tell(self, worker, *events):
+        """Pass events to a worker. It takes all that come at one instant together."""
+        worker.events += events
+        self._wake_at(worker, self.now)
+
+    def _at(self, time, action):
+        heapq.heappush(self._agenda, (time, next(self._numbers), action))
+
+    def _wake_at(self, worker, time):
+        if time < worker.wake:
+            worker.wake = time
+            self._at(time, partial(self._work, worker, time))
+
+    def _work(self, worker, time):
+        if worker.wake != time:
+            return
+        worker.wake = inf
+        if not worker.is_alive:
+            return
+        driver = worker.driver
+        while True:
+            events, worker.events = worker.events, []
+            for action in driver.advance(events, self.now):
+                if isinstance(action, Start):
+                    self._start(worker, action.grant)
+            worker.free_since = min(worker.free_since, self.now) if driver.running < worker.slots else inf
+            if not worker.events:  # as in the pump, handlers that return at once end before anything is sent
+                break
+        while batch := [each.command for each in driver.take_commands()]:
+            self.claims += [(self.now, each) for each in batch if isinstance(each, Claim)]
+            self._at(self.now + self.trip / 2, partial(self._decide, list(map(encode_command, batch))))
+        self._wake_at(worker, driver.next_wake())
+
+    def _start(self, worker, grant):
+        key, job_id = LeaseKey(grant.job_id, grant.lease), grant.job_id
+        if grant.wire_name not in worker.job_types:
+            due = Instant(round((self.now + 1) * SECOND))
+            worker.events.append(Ended(key, returned(grant, due=due, reason="no handler")))
+            return
+        serving = [each for each in self.workers.values() if each.is_alive and grant.queue in each.queues]
+        free_since = min(each.free_since for each in serving)
+        self.waits[job_id] = max(0.0, self.now - max(self.due[job_id], free_since))
+        self.started[job_id], self.ran_on[job_id] = self.now, worker.name
+        ended = Ended(key, succeeded(grant, b"1"))
+        if seconds := float(bytes(grant.payload)):
+            self._at(self.now + seconds, partial(self.tell, worker, ended))
+        else:
+            worker.events.append(ended)
+
+    def _decide(self, commands):
+        outputs = list(self.installation.pass_time(Instant(round(self.now * SECOND))))
+        for raw in commands:
+            given = read_object(raw)
+            command = parse_command(given)
+            if unknown := [name for name in given if name in self.unknown_fields]:
+                command = invalid(command, unknown[0], "is an unknown field")
+            outputs += self.installation.command(command, (next(self._numbers),))
+        replies = {}
+        for output in outputs:
+            if not isinstance(output, OutgoingReply):
+                self.events.append(output)
+            elif output.to in self.workers:
+                replies.setdefault(output.to, []).append(Answered(decode_reply(encode_reply(output.answer))))
+        for name, answers in replies.items():
+            self._at(self.now + self.trip / 2, partial(self.tell, self.workers[name], *answers))

@@ -1,0 +1,284 @@
+"""Workers and engines together: no job waits beside a free slot, and none goes to a dead worker."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from random import Random
+from statistics import mean
+
+import pytest
+from tests.roles.worker.fleet import Fleet
+
+
+def named(count):
+    return [f"q{number}" for number in range(count)]
+
+
+def idle_fleet(workers, queues, trip=0.008, **settings):
+    """A fleet whose workers have started one after the other, and have been idle for a while."""
+    fleet = Fleet(trip)
+    for _ in range(workers):
+        fleet.add_worker(queues, **settings)
+        fleet.run(0.001)
+    fleet.run(5)
+    return fleet
+
+
+def trickle(fleet, queues, count, seconds=0.0, rate=20):
+    """Enqueue jobs at random times."""
+    random, jobs = Random(1), []  # noqa: S311
+    for _ in range(count):
+        jobs.append(fleet.enqueue(random.choice(queues), seconds))
+        fleet.run(random.expovariate(rate))
+    fleet.run(seconds + 1)
+    return jobs
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_no_job_waits_while_a_worker_of_its_queue_has_a_free_slot(seed):
+    random = Random(seed)  # noqa: S311
+    queues, fleet = named([1, 8, 30, 300][seed % 4]), Fleet(random.choice([0.002, 0.008, 0.02]))
+    for number in range(random.choice([1, 2, 3, 12])):
+        served = random.sample(queues, random.randint(1, len(queues))) if number else queues
+        weights = {queue: random.randint(1, 5) for queue in served}
+        dispatch = random.choice([{}, {"queues": tuple(served)}, {"weights": weights}])
+        fleet.add_worker(served, concurrency=random.choice([1, 2, 4, 10]), **dispatch)
+    favourites = random.sample(queues, min(3, len(queues)))
+    for _ in range(80):
+        fleet.run(random.choice([0, 0.001, 0.01, 0.1, 0.5, 1.99, 2.01]))
+        queue, seconds = random.choice(random.choice([queues, favourites])), random.choice([0.05, 0.4, 3, 9])
+        for _ in range(random.choice([1, 1, 1, 2, 6])):
+            fleet.enqueue(queue, seconds)
+    while len(fleet.started) < len(fleet.due) and fleet.now < 2_000:
+        fleet.run(10)
+    assert fleet.started.keys() == fleet.due.keys()
+    assert max(fleet.waits.values()) < 0.25
+    assert fleet.released == []
+
+
+def test_a_busy_queue_gets_the_slots_of_idle_ones():
+    fleet, jobs = idle_fleet(1, named(8)), []
+    for queue in named(8):
+        fleet.enqueue(queue)
+    for _ in range(10):
+        fleet.run(0.1)
+        jobs.append(fleet.enqueue("q0", 60))
+    fleet.run(1)
+    assert max(map(fleet.delay, jobs)) < 0.03
+
+
+def test_short_jobs_of_a_backlog_get_the_slots_of_long_polls():
+    fleet = idle_fleet(1, named(8))
+    for queue in named(8):
+        fleet.enqueue(queue)
+    fleet.run(0.1)
+    jobs = [fleet.enqueue("q0") for _ in range(200)]
+    fleet.run(1)
+    assert max(map(fleet.delay, jobs)) < 25 * fleet.trip, "20 claims of 10 jobs, and a few of less"
+
+
+def test_announced_jobs_that_others_have_taken_do_not_delay_a_new_one():
+    fleet = idle_fleet(1, named(300), concurrency=1)
+    fleet.enqueue("q0", 5)
+    fleet.run(1)
+    for job in [fleet.enqueue(queue) for queue in named(299)]:
+        fleet.command(type="cancel", job_id=job)
+    job = fleet.enqueue("q299")
+    fleet.run(5)
+    assert fleet.waits[job] < 0.1
+
+
+@pytest.mark.parametrize("busy", [1, 20, 99])
+def test_the_one_free_worker_is_found_among_busy_ones(busy):
+    fleet = idle_fleet(busy + 1, named(2), concurrency=1)
+    for _ in range(busy):
+        fleet.enqueue("q0", 60)
+    fleet.run(1)
+    job = fleet.enqueue("q1")
+    fleet.run(1)
+    assert fleet.delay(job) < 0.25
+
+
+@pytest.mark.parametrize(("idle", "concurrency", "trip"), [(8, 1, 0.15), (8, 4, 0.15), (50, 1, 0.005)])
+@pytest.mark.parametrize("unknown_fields", [(), ("watch",)])
+def test_more_urgent_idle_queues_do_not_keep_a_backlog_waiting(idle, concurrency, trip, unknown_fields):
+    fleet = Fleet(trip, unknown_fields)
+    fleet.add_worker((), queues=(*named(idle), "backlog"), concurrency=concurrency)
+    fleet.run(5)
+    for _ in range(400):
+        fleet.enqueue("backlog")
+    fleet.run(100 * trip + (25 if unknown_fields else 0))
+    assert len(fleet.started) > 90
+
+
+def test_idle_workers_only_renew_their_watches():
+    fleet = idle_fleet(20, named(12))
+    fleet.run(60)
+    assert len(fleet.claims_since(5)) == 20 * 12 * 4
+
+
+@pytest.mark.parametrize("queues", [30, 3_000])
+def test_idle_queues_cost_a_backlog_no_claim_and_no_time(queues):
+    def drain(count):
+        fleet = idle_fleet(1, named(count), trip=0.04)
+        jobs = [fleet.enqueue("q0") for _ in range(500)]
+        fleet.run(5)
+        return max(map(fleet.delay, jobs)), {claim.queue for claim in fleet.claims_since(5)}
+
+    seconds, claimed = drain(queues)
+    assert claimed == {"q0"}
+    assert seconds < 1.05 * drain(1)[0]
+
+
+@pytest.mark.parametrize("queues", [1, 5])
+@pytest.mark.parametrize("dead", [1, 99])
+def test_a_worker_that_has_been_dead_for_three_seconds_gets_no_job(queues, dead):
+    fleet = idle_fleet(dead, named(queues))
+    for queue in named(queues) * dead:
+        fleet.enqueue(queue)
+    fleet.run(0.5)
+    for worker in fleet.workers.values():
+        worker.is_alive = False
+    live, before = fleet.add_worker(named(queues)), fleet.leases
+    fleet.run(3)
+    jobs = [fleet.enqueue(queue) for queue in named(queues)]
+    fleet.run(1)
+    assert fleet.leases - before == {live.name: queues}
+    assert max(map(fleet.delay, jobs)) < 0.25
+
+
+def test_a_frozen_worker_takes_jobs_again_when_it_thaws():
+    fleet = idle_fleet(1, named(3))
+    (worker,) = fleet.workers.values()
+    worker.is_alive = False
+    job = fleet.enqueue("q1")
+    fleet.run(100)
+    assert not fleet.leases
+    worker.is_alive = True
+    fleet.tell(worker)
+    fleet.run(0.05)
+    assert job in fleet.started
+
+
+@pytest.mark.parametrize("workers", [1, 20, 100])
+@pytest.mark.parametrize("queues", [1, 8])
+def test_in_steady_traffic_a_job_needs_one_claim_and_no_round_trip(workers, queues):
+    fleet = idle_fleet(workers, named(queues))
+    jobs = trickle(fleet, named(queues), 400)
+    assert mean(map(fleet.delay, jobs)) < 1.2 * fleet.trip / 2
+    assert sum(not claim.watch for claim in fleet.claims_since(5)) < 1.15 * len(jobs)
+
+
+@pytest.mark.parametrize("workers", [20, 100])
+def test_a_job_after_a_quiet_time_takes_one_round_trip_and_wakes_one_worker(workers):
+    fleet = idle_fleet(workers, named(8))
+    job = fleet.enqueue("q3")
+    fleet.run(5)
+    assert fleet.delay(job) == pytest.approx(1.5 * fleet.trip)
+    assert {claim.worker_id for claim in fleet.claims_since(5)} == {fleet.ran_on[job]}
+
+
+@pytest.mark.parametrize("queues", [1, 8])
+def test_long_jobs_are_spread_over_the_workers(queues):
+    """They may compute, and then one process with ten slots is no match for four."""
+    fleet = idle_fleet(4, named(queues))
+    for _ in range(8):
+        fleet.enqueue("q0", 30)
+        fleet.run(0.5)
+    assert Counter(fleet.ran_on.values()) == dict.fromkeys(fleet.workers, 2)
+
+
+@pytest.mark.parametrize("wait_seconds", [0, 15])
+def test_strict_order_holds_with_one_slot_from_the_start(wait_seconds):
+    fleet = Fleet()
+    jobs = [fleet.enqueue(queue, 0.1) for queue in reversed(named(4)) for _ in range(2)]
+    fleet.add_worker((), queues=tuple(named(4)), concurrency=1, wait_seconds=wait_seconds)
+    fleet.run(0.5)
+    jobs.append(urgent := fleet.enqueue("q0"))
+    fleet.run(2)
+    order = [job[:2] for job in fleet.started]
+    assert order == ["q0", "q0", "q1", "q1", "q2", "q0", "q2", "q3", "q3"]
+    assert fleet.delay(urgent) < 0.1
+
+
+def test_limits_and_pauses_cause_no_claims_until_they_allow_a_job():
+    fleet = idle_fleet(5, named(2))
+    fleet.command(type="pause_queue", queue="q0", duration_seconds=4)
+    fleet.command(type="set_concurrency_limit", queue="q1", limit=1)
+    paused, _, limited = fleet.enqueue("q0"), fleet.enqueue("q1", 4), fleet.enqueue("q1")
+    fleet.run(5)
+    assert 4 < fleet.delay(paused) < 4.03
+    assert 4 < fleet.delay(limited) < 4.03
+    assert len(fleet.claims_since(5)) < 12
+
+
+@pytest.mark.parametrize("rate", [0.3, 20])
+@pytest.mark.parametrize("old", [1, 20])
+@pytest.mark.parametrize("trip", [0.008, 0.1])
+def test_a_released_job_goes_to_a_worker_with_other_handlers(old, rate, trip):
+    fleet = idle_fleet(old, ["q"], trip)
+    new = fleet.add_worker(["q"], job_types=("job", "new"))
+    fleet.run(3)
+    job = fleet.enqueue("q", job_type="new")
+    trickle(fleet, ["q"], max(1, round(5 * rate)), rate=rate)
+    assert fleet.ran_on[job] == new.name
+    assert len(fleet.released) <= 1 + (rate * trip > 1), "a second one only beside a backlog"
+
+
+def test_a_released_job_goes_back_to_its_worker_if_there_is_no_other():
+    fleet = idle_fleet(2, ["q"])
+    fleet.workers["w1"].is_alive = False
+    job = fleet.enqueue("q", job_type="new")
+    fleet.run(3.5)
+    assert fleet.released == [job] * 4
+
+
+def test_a_stopping_worker_ends_its_long_polls_without_getting_a_job():
+    fleet = idle_fleet(2, named(3))
+    jobs = [fleet.enqueue(queue) for queue in named(3)]
+    fleet.run(0.1)
+    stopping = fleet.workers[fleet.ran_on[jobs[0]]]
+    fleet.stop(stopping)
+    fleet.run(fleet.trip)
+    jobs = [fleet.enqueue(queue) for queue in named(3)]
+    fleet.run(0.1)
+    assert stopping.driver.is_done()
+    assert stopping.name not in {fleet.ran_on[job] for job in jobs}
+    assert fleet.released == []
+
+
+def test_a_busy_worker_still_shows_that_it_serves_each_queue():
+    fleet = idle_fleet(1, named(3), concurrency=1)
+    fleet.enqueue("q0", 100)
+    fleet.enqueue("q1")
+    fleet.run(61)
+    assert Counter(claim.queue for claim in fleet.claims_since(6)) == dict.fromkeys(named(3), 4)
+
+
+@pytest.mark.parametrize("unknown_fields", [(), ("watch",)])
+def test_until_empty_polls_only_when_the_work_is_done(unknown_fields):
+    fleet = Fleet(unknown_fields=unknown_fields)
+    worker = fleet.add_worker(named(30), until_empty=True)
+    parent = fleet.enqueue("q29", 10)
+    child = fleet.enqueue("q7", parents=[parent])
+    fleet.run(9)
+    assert len(fleet.claims_since(3)) < (200 if unknown_fields else 1)
+    assert not worker.driver.is_draining
+    fleet.run(12 if unknown_fields else 2)
+    assert child in fleet.started
+    assert worker.driver.is_done()
+
+
+@pytest.mark.parametrize("queues", [1, 30])
+@pytest.mark.parametrize("unknown_fields", [("watch",), ("watch", "prefetch", "policies", "policies_id")])
+def test_with_an_engine_of_an_earlier_release_a_worker_polls(queues, unknown_fields, caplog):
+    fleet = Fleet(unknown_fields=unknown_fields)
+    fleet.add_worker(named(queues), prefetch=50)
+    fleet.run(20)
+    assert len(fleet.claims_since(10)) <= 10 * 20
+    jobs = [fleet.enqueue(queue) for queue in named(queues) * 20]
+    fleet.run(5)
+    assert max(map(fleet.delay, jobs)) < 3
+    assert {record.levelno for record in caplog.records} == {logging.WARNING}
+    assert len(caplog.records) <= 4, "one for each partition"
