@@ -71,6 +71,8 @@ class Invariant(StrEnum):
     """An observer gets a job as its event left it."""
     LIVENESS = "liveness"
     """Once the faults cease, everything due ends, and the observer catches up."""
+    SLOTS = "slots"
+    """Without faults, no job waits while a worker of its queue has a free slot."""
     EXCEPTIONS = "exceptions"
     """No process meets an exception that it does not expect, even if it recovers."""
 

@@ -131,6 +131,7 @@ def plan_of(seed, size=1):
     dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
     in four gets a backlog for workers that prefetch. In one of four, most hosts have wrong clocks. One in 32
     has nothing but a job that kills its worker, and that job's neighbours. Half of the others get sagas.
+    One in eight has many queues, and half of those have no fault.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
@@ -170,6 +171,10 @@ def plan_of(seed, size=1):
     setup.copy_interval = rng.choice([0.0, 1.0, 1.0, 3.0, 15.0])
     setup.decision_bytes = rng.choice([1_000, 3_000, *[setup.decision_bytes] * 2])
     setup.dirty_bytes = rng.choice([0, 10_000, *[setup.dirty_bytes] * 2])
+    if rng.random() < 1 / 8:
+        setup.queues, setup.concurrency = rng.choice([8, 30]), rng.choice([1, 2, 8])
+        if rng.random() < 0.5:
+            steps = [step for step in steps if isinstance(step, Action)]
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -182,7 +187,7 @@ def _setup(rng):
         engines=rng.choice([1, 2, 2, 3]),
         workers=rng.choice([1, 1, 1, 2]),
         observers=rng.choice([1, 1, 1, 2]),
-        concurrency=rng.choice([1, 2, 8]) if queues == 1 else 8,  # or the queues are polled in turns
+        concurrency=rng.choice([1, 2, 8]) if queues == 1 else 8,
         has_markers=rng.random() < 0.5,
         max_read=rng.choice([3, 1_000, 1_000]),
         shares_disk=rng.random() < 0.3,

@@ -24,6 +24,7 @@ from tests.simulation.network import Connection
 from tests.simulation.plan import Action
 from tests.simulation.replays import audit_steps
 from tests.simulation.sabotages import SABOTAGES
+from tests.simulation.slots import FreeSlots
 from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
 from tests.torture import audit
 
@@ -99,6 +100,7 @@ class _Run(logging.Handler):
         self._owners = {}
         self._rng = Random(plan.seed)  # noqa: S311 - not for cryptography
         self._checked_after = set()
+        self._slots = FreeSlots(plan, installation, self._current_states)
         installation.network.on_commit = self._on_commit
 
     def run(self):
@@ -128,11 +130,12 @@ class _Run(logging.Handler):
             replaced(processor, take_over=self._take_over),
             replaced(audit, check_steps=audit_steps),
             self._noting_outcomes(),
+            self._slots.noting_drivers(),
             self._reading_log_messages(),
         ):
             main = installation.loop.create_task(self._follow_plan())
             try:
-                scheduler.run(lambda: ledger.violations or main.done() or scheduler.steps > _MAX_STEPS)
+                scheduler.run(partial(self._is_over, main))
                 if main.done():
                     main.result()
             except Exception:  # noqa: BLE001  so that the run is shrunk and printed
@@ -150,6 +153,10 @@ class _Run(logging.Handler):
                 "prefetched": ledger.prefetched.by_queue.total(),
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
+
+    def _is_over(self, main):
+        self._slots.check()
+        return self._ledger.violations or main.done() or self._scheduler.steps > _MAX_STEPS
 
     async def _follow_plan(self):
         installation, at = self._installation, 0.0

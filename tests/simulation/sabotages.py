@@ -38,6 +38,7 @@ from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver.claims import Claims
 from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.engines import Engines
 from tidelog_events.steps import StepKind, StepValue
@@ -321,6 +322,11 @@ def worker_believes_its_own_clock(*_):
 @_sabotage(CheckedClock, "_compare", {Invariant.WAITS})
 def engine_believes_its_own_clock(*_, **__):
     pass
+
+
+@_sabotage(Claims, "_free_slots_for", {Invariant.SLOTS})
+def long_polls_keep_their_slots(*_):
+    return []
 
 
 @_sabotage(Driver, "__init__", {Invariant.AUDIT})
