@@ -109,10 +109,10 @@ def test_a_tag_filter_in_a_wrong_form_is_refused(tag):
         h.client.jobs(tags=[tag])
 
 
-def test_a_label_with_an_equals_sign_gets_a_warning_only_if_it_finds_nothing(caplog):
+def test_a_label_with_an_equals_sign_gets_a_warning_only_if_no_job_has_it(caplog):
     with SyncHarness(app) as h:
         h.enqueue(book.job(), tags=["a=b", {"customer": "42"}])
-        assert h.client.jobs(tags=["a=b"]).page().jobs
+        assert not h.client.jobs(tags=["a=b"], states=["Leased"]).page().jobs
         assert h.client.jobs(tags=["a=b"]).cancel(dry_run=True).matched == 1
         assert (h.client.jobs(tags=["absent"]).page().jobs, caplog.text) == ([], "")
         assert not h.client.jobs(tags=["customer=42"]).page().jobs

@@ -240,11 +240,8 @@ class Cancellation:
     async def _children(self, waves: list[list[JobSummary]]) -> list[JobSummary]:
         """The selected jobs that the engine ends together with these."""
         callers = {job.job_id for wave in waves for job in wave if job.attempt}
-        return (
-            await self._read_selected(await (await self._access.reads.model()).children(callers))
-            if callers
-            else []
-        )
+        model = await self._access.reads.model()
+        return await self._read_selected(await model.children(callers) if callers else ())
 
     async def _waves(self, jobs: list[JobSummary], stage: JobFilter) -> list[list[JobSummary]]:
         """Some jobs, and the selected ones that wait for them, in the order of their cancels."""

@@ -127,7 +127,7 @@ class JobList:
         test = payload_test(arguments) if arguments else None
         page = await self._access(timeout).page(self._filters, test, limit=limit, after=after)
         if not (page.jobs or page.after or after):
-            self._warn_of_labels()
+            await self._warn_of_labels()
         return page
 
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
@@ -228,19 +228,17 @@ class JobList:
             _logger.warning(message, name, action.name, value)
         result = await BulkRun(action, self._access(timeout), self._filters, **options).run()
         if not (result.matched or result.spared or result.newer or result.after or options.get("after")):
-            self._warn_of_labels()
+            await self._warn_of_labels()
         return result
 
-    def _warn_of_labels(self) -> None:
+    async def _warn_of_labels(self) -> None:
         """The list is empty, perhaps since a tag is written as on the command line."""
-        tags = self._filters.any_tag
+        tags, model = self._filters.any_tag, await self._reads.model()
         for tag in tags:
             if isinstance(tag, str) and (pairs := _pairs(tag)) and set(pairs).isdisjoint(tags):
-                _logger.warning(
-                    "No job was found with the label %r. For a key with a value, pass %r.",
-                    tag,
-                    dict(pairs[:1]),
-                )
+                page = await model.page(JobFilter(any_tag=(tag,)), limit=1, after=None)
+                if not (page.jobs or page.after):
+                    _logger.warning("No job has the label %r. For a pair, pass %r.", tag, dict(pairs[:1]))
 
 
 def read_filters(

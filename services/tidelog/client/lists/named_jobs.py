@@ -15,6 +15,7 @@ from tidelog.client.errors import ProjectionBehind
 from tidelog.client.lists.bulk_actions import CANCEL, RERUN, BulkResult, add_results
 from tidelog.client.lists.cancelling import STATE_ORDER, ended_by_callers, in_waves
 from tidelog.client.lists.list_access import ListAccess
+from tidelog.client.reading import ReadModel
 from tidelog.client.rerun import rerun_all
 from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId
@@ -25,11 +26,8 @@ from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> AsyncIterator[BulkResult]:
     """Cancel jobs, each before those that it waits for. Yields the result so far."""
-    total, model, jobs = (
-        BulkResult(bulk_id=new_id()),
-        await access.reads.model(),
-        await _read(access, job_ids),
-    )
+    total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
+    jobs = await _read(model, job_ids)
     live = {job.job_id: job for state in STATE_ORDER for job in jobs if job.state is state}
     named, waiters = {*job_ids}, await model.waiters(live, only_callers=False)
     for wave in in_waves([*live, *job_ids], waiters, live):
@@ -54,7 +52,7 @@ async def rerun_named(
 ) -> AsyncIterator[BulkResult]:
     """Copy jobs in the order of their enqueues. Yields the result so far."""
     total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
-    places = {job.job_id: job.enqueue_sequence for job in await _read(access, job_ids)}
+    places = {job.job_id: job.enqueue_sequence for job in await _read(model, job_ids)}
     for ids in _pages(sorted(job_ids, key=lambda job_id: places.get(job_id, 0))):
         results = await rerun_all(
             access.dispatcher,
@@ -71,8 +69,7 @@ async def rerun_named(
         yield replace(total, done=0) if dry_run else total
 
 
-async def _read(access: ListAccess, job_ids: list[JobId]) -> list[JobSummary]:
-    model = await access.reads.model()
+async def _read(model: ReadModel, job_ids: list[JobId]) -> list[JobSummary]:
     return [job for ids in _pages(job_ids) for job in await model.among(JobFilter(), ids)]
 
 
