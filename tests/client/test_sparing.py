@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -86,6 +87,7 @@ async def in_calls(action, **options):
     results = [await action(**options)]
     while results[-1].after is not None:
         results.append(await action(after=results[-1].after, **options))
+        assert len(results) < 100
     return {name: sum(getattr(each, name) for each in results) for name in ("done", "changed", "spared")}
 
 
@@ -114,7 +116,8 @@ async def test_repeated_repairs_refund_every_charge_and_leave_the_newest_prices(
     down.clear()
     await h.advance(30)
     assert sorted(refunded) == charged
-    assert {job.wire_name for job in h.jobs(state="Cancelled")} <= {"order", "ship", "push"}
+    cancelled = {h.job(event.job_id).wire_name for event in h.transitions() if event.TYPE == "cancelled"}
+    assert cancelled <= {"order", "ship", "push"}
     assert {product: prices[product] for product in newest} == newest
 
 
@@ -137,6 +140,13 @@ async def test_a_cancel_in_calls_counts_each_saga_and_its_child_once(h):
         await enqueue(h, order.job(number))
     done = await in_calls(h.client.jobs().cancel, limit=2)
     assert (done["done"], done["changed"]) == (10, 0)
+
+
+async def test_a_cancel_in_calls_gets_past_a_saga_whose_undo_it_cannot_recognise(h, monkeypatch):
+    """A database role may lack the right to read the callers of jobs."""
+    monkeypatch.setattr(await h.client.reads.model(), "having", AsyncMock(return_value=set()))
+    await enqueue(h, order.job(0, gives_up=True))
+    assert (await in_calls(h.client.jobs().cancel, limit=1))["done"] == 2
 
 
 async def test_an_undo_is_stopped_by_its_id_and_a_call_that_is_only_named_like_one_by_a_filter(h):

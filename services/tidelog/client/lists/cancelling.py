@@ -238,8 +238,8 @@ class Cancellation:
         return await self._selected(found)
 
     async def _children(self, waves: list[list[JobSummary]]) -> list[JobSummary]:
-        """The selected jobs that the engine ends together with these."""
-        callers = {job.job_id for wave in waves for job in wave if job.attempt}
+        """The selected jobs that the engine ends with these. Asking a job to stop again ends none."""
+        callers = {job.job_id for wave in waves for job in wave if job.attempt and not job.cancel_requested}
         model = await self._access.reads.model()
         return await self._read_selected(await model.children(callers) if callers else ())
 
