@@ -39,7 +39,7 @@ def test_a_queue_is_long_polled_for_all_slots_until_it_has_been_quiet_for_two_se
     sim.grant(first)
     assert (slots(sim), watched(sim)) == ([], [("q", 15.0)])
     sim.announce()
-    assert slots(sim) == [("q", 4, 0.0)]
+    assert slots(sim) == [("q", 1, 0.0)]
     sim.run("a")
     assert (slots(sim), watched(sim)) == ([("q", 3, 2.0)], [])
     assert slots(Simulation(lease_seconds=4.0)) == [("q", 4, 1.0)], (
@@ -69,11 +69,10 @@ def test_after_a_takeover_a_worker_tries_again_what_the_old_engine_has_rejected(
     sim = Simulation(wait_seconds=0)
     sim.reject(sim.watches[0])
     sim.advance(1)
-    assert (slots(sim), watched(sim)) == ([("q", 4, 0.0)], [])
+    assert (slots(sim), watched(sim)) == ([("q", 1, 0.0)], [])
     sim.reject(sim.claim())
     assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR"]
     sim.take_over()
-    sim.advance(0.5)
     sim.grant(sim.claim())
     assert watched(sim) == [("q", 15.0)]
 
@@ -127,7 +126,7 @@ def test_a_claim_that_the_log_has_not_confirmed_is_repeated_2_s_after_its_wait(w
     sim.advance(wait_seconds + 1.9)
     assert not sim.sent
     sim.advance(0.1)
-    assert (slots(sim), watched(sim)) == (([], [("q", 15.0)]) if wait_seconds else ([("q", 4, 0)], []))
+    assert (slots(sim), watched(sim)) == (([], [("q", 15.0)]) if wait_seconds else ([("q", 1, 0)], []))
 
 
 def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:

@@ -8,7 +8,10 @@ from random import Random
 from statistics import mean
 
 import pytest
-from tests.roles.worker.fleet import Fleet
+from tests.roles.worker.fleet import PARTITIONS, Fleet
+
+from tidelog.roles.worker.driver_port import Answered
+from tidelog_events.replies import Hello
 
 
 def named(count):
@@ -189,6 +192,25 @@ def test_long_jobs_are_spread_over_the_workers(queues):
     assert Counter(fleet.ran_on.values()) == dict.fromkeys(fleet.workers, 2)
 
 
+@pytest.mark.parametrize("queues", [1, 8])
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_jobs_that_are_due_together_are_spread_over_the_workers(queues, is_delayed):
+    fleet = idle_fleet(8, named(queues))
+    for _ in range(8):
+        fleet.enqueue("q0", 30, **{"due_time": "1970-01-01T00:00:06Z"} if is_delayed else {})
+    fleet.run(2)
+    assert Counter(fleet.ran_on.values()) == dict.fromkeys(fleet.workers, 1)
+
+
+@pytest.mark.parametrize(("queues", "seconds"), [(100, 0), (600, 0), (300, 2)])
+def test_a_job_in_each_of_many_queues_costs_each_worker_a_few_commands(queues, seconds):
+    fleet = idle_fleet(4, named(queues))
+    jobs = [fleet.enqueue(queue, seconds) for queue in named(queues)]
+    while len(fleet.started) < len(jobs):
+        fleet.run(1)
+    assert len(fleet.claims_since(5)) < 4 * 4 * len(jobs)
+
+
 @pytest.mark.parametrize("wait_seconds", [0, 15])
 def test_strict_order_holds_with_one_slot_from_the_start(wait_seconds):
     fleet = Fleet()
@@ -232,6 +254,17 @@ def test_a_released_job_goes_back_to_its_worker_if_there_is_no_other():
     job = fleet.enqueue("q", job_type="new")
     fleet.run(3.5)
     assert fleet.released == [job] * 4
+
+
+def test_a_released_job_delays_the_next_one_only_briefly_beside_dead_watches():
+    fleet = idle_fleet(41, ["q"])
+    for worker in list(fleet.workers.values())[1:]:
+        worker.is_alive = False
+    fleet.enqueue("q", job_type="new")
+    fleet.run(1.02)
+    job = fleet.enqueue("q")
+    fleet.run(1)
+    assert fleet.delay(job) < 0.35
 
 
 def test_a_stopping_worker_ends_its_long_polls_without_getting_a_job():
@@ -282,3 +315,25 @@ def test_with_an_engine_of_an_earlier_release_a_worker_polls(queues, unknown_fie
     assert max(map(fleet.delay, jobs)) < 3
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
     assert len(caplog.records) <= 4, "one for each partition"
+
+
+def test_once_the_engine_is_upgraded_a_worker_stops_polling_in_turns():
+    fleet = Fleet(unknown_fields=("watch",))
+    worker = fleet.add_worker(named(30), concurrency=1)
+    fleet.run(5)
+    fleet.unknown_fields = ()
+    fleet.tell(worker, *(Answered(Hello(partition=each)) for each in range(PARTITIONS)))
+    job = fleet.enqueue("q29")
+    fleet.run(0.25)
+    assert job in fleet.started
+
+
+def test_until_empty_polls_only_the_queue_whose_job_is_held_back():
+    fleet = Fleet()
+    fleet.command(type="set_rate_limit", queue="q0", limit=1, window_seconds=10)
+    jobs, worker = [fleet.enqueue("q0") for _ in range(2)], fleet.add_worker(named(30), until_empty=True)
+    fleet.run(9)
+    assert {claim.queue for claim in fleet.claims_since(2)} == {"q0"}
+    fleet.run(3)
+    assert list(fleet.started) == jobs
+    assert worker.driver.is_done()

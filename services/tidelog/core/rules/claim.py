@@ -128,7 +128,8 @@ def end_waits(decision: Decision) -> None:
         queue = state.queue(name)
         parked = queue.parked[worker_id]
         state.parking.unpark(queue, parked)
-        _reply(decision, queue, parked.claim, [])
+        # Jobs may be due during the head start of a watch.
+        _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim) if queue.told else [])
 
 
 def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:

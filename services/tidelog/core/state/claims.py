@@ -26,7 +26,7 @@ _HEAD_START: Final = Micros(60_000)
 _FAN_OUT: Final = 5
 """Each head start that passes multiplies the told watches by this, so 125 know of a job within 0.2 s."""
 _RELEASED_HEAD_START: Final = Micros(3 * _HEAD_START)
-"""The head start for a released job. If it goes to the wrong worker again, it waits for seconds."""
+"""The first head start for a released job. If it goes to the wrong worker again, it waits for seconds."""
 _MAX_RELEASED_JOBS: Final = 2_000
 _MAX_RELEASERS: Final = 16
 
@@ -77,11 +77,13 @@ class Parking:
     def to_serve(self, queue: Queue, now: Instant) -> Iterator[ParkedClaim]:
         """The claims to reply to while a queue has due jobs. The caller unparks and serves each.
 
-        A watch takes no job, so telling all would make all workers claim. One is told, and more only if the
-        jobs are still due after its head start.
+        A watch takes no job, so telling all would make all workers claim. One is told for each job, and
+        more only if jobs are still due after their head start.
         """
         is_late = queue.told > 0 and now >= queue.remind_at
         most = _FAN_OUT * queue.told if is_late else queue.told + 1
+        if len(queue.parked) > 1:
+            most = max(most, queue.count_due(now, min(len(queue.parked), queue.room_at(now))))
         while queue.parked and queue.told < most and queue.has_due_work(now):
             job_id = queue.peek_due(now) if self.releasers else None
             releasers = None if job_id is None else self.releasers.get(job_id)
@@ -90,7 +92,8 @@ class Parking:
             parked = _least_like(queue, releasers) if releasers else _in_turn(queue, is_late=is_late)
             if parked.claim.watch:
                 if is_late or not queue.told:
-                    queue.remind_at = later(now, _RELEASED_HEAD_START if releasers else _HEAD_START)
+                    head_start = _RELEASED_HEAD_START if releasers and not is_late else _HEAD_START
+                    queue.remind_at = later(now, head_start)
                 queue.told += 1
             yield parked
 

@@ -213,6 +213,17 @@ class Queue:
         ready = self._find_due(now)
         return None if ready is None else ready[0][2]
 
+    def count_due(self, now: Instant, most: int) -> int:
+        """How many jobs are due, up to `most`. Limits of keys are ignored, and jobs in turns not counted."""
+        count = 0
+        for priority, ready in self._ready.items():
+            places = [0]
+            while places and count < most:
+                if (place := places.pop()) < len(ready) and ready[place][0] <= now:
+                    count += self._is_current(priority, ready[place])
+                    places += 2 * place + 1, 2 * place + 2
+        return count
+
     def has_due_work(self, now: Instant) -> bool:
         """Whether a claim would be granted a job now."""
         return self.room_at(now) > 0 and self._has_due_job(now)

@@ -64,6 +64,7 @@ class _Queue:
         rank: 0 for the most urgent one.
         backlog: how many claims in a row have left due jobs.
         open_claims: its open claims, without its watch.
+        was_checked: whether it was asked again after misses, since it was last found empty.
         poll_until: until when it counts as having just had a job.
     """
 
@@ -73,6 +74,7 @@ class _Queue:
     poll_until: float
     backlog: int = 0
     open_claims: int = 0
+    was_checked: bool = False
     watch: CommandId | None = None
     asked_at: float = -inf
     retry_at: float = -inf
@@ -281,8 +283,10 @@ class Claims:
         """
         self._informed.discard(partition)
         self._old_engines.discard(partition)
-        for queue in [queue for queue in self._watches.values() if queue.partition == partition]:
-            self._unwatch(queue)
+        for queue in self._queues.values():
+            if queue.partition == partition:
+                self._unwatch(queue)
+                queue.retry_at = -inf
         for command_id, claim in self._open.items():
             if claim.queue.partition == partition and not claim.is_abandoned:
                 if claim.wait_seconds:
@@ -345,23 +349,27 @@ class Claims:
             self._due[queue] = None
         else:
             self._due.pop(queue, None)
-            queue.backlog = 0
+            queue.backlog, queue.was_checked = 0, False
             if now < queue.poll_until:
                 self._recent[queue] = None
         has_jobs = reply.jobs or reply.more_due or reply.held_back
         queue.empty_polls = 0 if has_jobs else queue.empty_polls + 1
 
     def _count_miss(self) -> None:
-        """While the slots were busy, others may have taken announced jobs. Each miss takes a round trip."""
+        """Others may have taken the announced jobs, and each miss takes a round trip. So ask all at once.
+
+        A queue is asked only once, or workers that race through many queues would take quadratic time.
+        """
         self._misses += 1
         if self._misses == _MAX_MISSES:
             self._misses = 0
             for queue in self._due:
-                queue.asked_at = -inf
+                if not queue.was_checked:
+                    queue.was_checked, queue.asked_at = True, -inf
 
     def _claim_due(self, due: list[_Queue], free: int, now: float) -> Iterator[Outgoing]:
         candidates = dict.fromkeys(queue.name for queue in due)
-        shares = {queue.name: 0 for queue in due if queue.backlog or len(self._queues) == 1}
+        shares = {queue.name: 0 for queue in due if queue.backlog}
         while free > 0 and candidates:
             for name, share in self._policy.share(free, candidates).items():
                 if name in shares:
@@ -408,7 +416,8 @@ class Claims:
                     self._due[queue] = None
                     queue.retry_at = now + _RETRY_SECONDS * max(1, len(self._queues) / self._concurrency)
             elif queue not in self._due and not (is_full and len(self._queues) == 1):
-                yield self._watch(queue, self._watch_seconds, now)
+                is_dry = queue.empty_polls >= _EMPTY_POLLS
+                yield self._watch(queue, _WATCH_SECONDS if is_dry else self._watch_seconds, now)
             elif now >= queue.asked_at + _WATCH_SECONDS:  # it only waits for a slot
                 yield self._watch(queue, 0.0, now)
 
