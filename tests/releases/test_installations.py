@@ -459,8 +459,10 @@ def test_stored_values_withdrawals_and_jobs_of_the_shortcut_continue(release, in
             for job_id in ("newsroom/retries", unlogged):
                 await client.reschedule(job_id, timeout=60)
             await client.requeue("newsroom/gives-up")
-            for job_id in (unlogged, *(f"newsroom/{key}" for key in newsroom.TROUBLES)):
-                assert (await client.wait(job_id, 60)).state == "Succeeded"
+            # The worker starts only now, because the stored retry may be due already.
+            with installation.start("worker", "tests.releases.newsroom:app"):
+                for job_id in (unlogged, *(f"newsroom/{key}" for key in newsroom.TROUBLES)):
+                    assert (await client.wait(job_id, 60)).state == "Succeeded"
             from_the_start = await read_all(client, dict.fromkeys(newsroom.TROUBLES, ((), None)))
             return before, from_the_start, await read_all(client, stored["followed"])
 
@@ -470,10 +472,8 @@ def test_stored_values_withdrawals_and_jobs_of_the_shortcut_continue(release, in
     assert installation.run("init").exit_code == 0
     commands = repr(asyncio.run(depot.read(postgres_dsn, Settings().topics.commands)))
     assert ("newsroom/none" in commands, unlogged in commands) == (True, release.version != "0.9.0")
-    with installation.start("up", "tests.releases.newsroom:app", "--no-monitor") as process:
-        process.expect("Tidelog is up")
+    with installation.start("engine"), installation.start("projector"):
         before, from_the_start, from_the_cursors = asyncio.run(finish())
-        process.stop()
 
     assert before == whole | {"body": []}
     assert stored["followed"]["hangs"][0]["body"] == ["draft"]
