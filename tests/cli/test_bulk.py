@@ -38,7 +38,7 @@ def test_many_ids_are_cancelled_without_starting_each_other_and_rerun_in_their_o
     assert (malformed.exit_code != 0, "'job_id' must have the form" in malformed.stderr) == (True, True)
     assert running.run("cancel", "-", typed="").stdout == "0 cancelled, 0 had changed, 0 refused\n"
     done = running.run(
-        "cancel", line[0], "-", "named-too/last", "named/unknown", typed=ids.replace("\n", "\r\n")
+        "cancel", line[0], "-", "named-too/last", "named/unknown", typed="\ufeff" + ids.replace("\n", "\r\n")
     )
     assert (done.stdout, done.stderr) == (
         "4 cancelled, 0 had changed, 1 refused\n",

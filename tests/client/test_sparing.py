@@ -8,9 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tidelog import App, CancelJob, Retry, StrictContext
-from tidelog.client.lists.cancelling import CURSOR_MARK
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
-from tidelog_projections.postgres.paging import read_cursor, write_cursor
+from tidelog_projections.postgres.paging import read_cursor
 from tidelog_projections.read.jobs import JobFilter
 
 # ruff: noqa: S311  the cases are seeded
@@ -183,11 +182,29 @@ def test_only_the_older_changes_of_a_debounce_are_spared_and_an_id_requeues_them
         assert prices["hat"] == 1
 
 
-async def test_a_cancel_continues_at_a_cursor_that_has_no_count_of_undos(h):
-    """Release 0.9.0 returned such cursors."""
+async def test_without_undos_the_cursor_of_a_cancel_is_that_of_release_0_9_0(h):
     await h.enqueue_many([ship.job() for _ in range(3)])
     after = (await h.client.jobs(states=["Scheduled"]).cancel(limit=1)).after
-    filters = JobFilter(states=("Scheduled",))
-    *older, _ = read_cursor(after[1:], filters, (str, bool, int, int, str, int, bool, bool, int))
-    after = CURSOR_MARK + write_cursor(tuple(older), filters)
+    assert read_cursor(
+        after[1:], JobFilter(states=("Scheduled",)), (str, bool, int, int, str, int, bool, bool)
+    )
     assert (await h.client.jobs(states=["Scheduled"]).cancel(after=after)).done == 2
+
+
+@pytest.mark.parametrize("name", ["requeue", "cancel"])
+async def test_with_a_small_limit_spared_jobs_are_still_read_in_whole_pages(h, name, monkeypatch):
+    wanted = await enqueue(h, push.job("other", 0) if name == "requeue" else transfer.job(-1))
+    if name == "cancel":
+        await h.pause_job(wanted)  # so that its due time stays the earliest
+        await h.advance(10)
+    for number in range(24):
+        await enqueue(
+            h, **change("hat", number) if name == "requeue" else {"job": order.job(0, gives_up=True)}
+        )
+    down.discard("shop")
+    await enqueue(h, **change("hat", 24))
+    model = await h.client.reads.model()
+    monkeypatch.setattr(model, "page", page := AsyncMock(wraps=model.page))
+    result = await getattr(h.client.jobs(queue=h.job(wanted).queue), name)(limit=1)
+    assert result.done == 1
+    assert page.await_count < 24

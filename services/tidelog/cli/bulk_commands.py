@@ -324,7 +324,8 @@ def _read_ids(arguments: list[str]) -> list[JobId]:
     """The ids, each once. All of them are checked before any job is touched."""
     from tidelog.client.building.checking import check_job_id
 
-    texts = (text for each in arguments for text in (sys.stdin.read().split() if each == "-" else [each]))
+    piped = sys.stdin.read().removeprefix("\ufeff").split() if "-" in arguments else []
+    texts = (text for each in arguments for text in (piped if each == "-" else [each]))
     return [check_job_id(text) for text in dict.fromkeys(texts)]
 
 

@@ -240,7 +240,7 @@ def wake_undo(q):
     assert re.search(r"on-cancel:hotel +undo +recorded.*\npaid +signal +unfinished", shown.stdout)
     child = q.client.steps(q.id())[-1].child_id
     q.until_waiting(child.partition("/")[2])
-    assert "stops the undos" in q.installation.run("cancel", "--queue", q.name, "--dry-run").stderr
+    assert "because they are undos" in q.installation.run("cancel", "--queue", q.name, "--dry-run").stderr
     q.client.reschedule(child)
 
 

@@ -144,10 +144,9 @@ class BulkRun:
         seen = 0
         while limit is None or seen < limit:
             size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
-            page = await self._page(filters, size, selection.cursor)
-            jobs, spared = await self.access.spare(action, page.jobs)
-            seen += len(jobs)  # spared jobs stay in the list, so they would use up the limit of every repeat
-            jobs = selection.select(JobPage(jobs, page.after))
+            page, spared = await self._page(filters, size, selection.cursor)
+            seen += len(page.jobs)  # spared jobs stay listed, so they would use up the limit of every repeat
+            jobs = selection.select(page)
             self._total = replace(
                 self._total, spared=self._total.spared + sum(map(selection.reaches, spared))
             )
@@ -164,15 +163,17 @@ class BulkRun:
                 end = start + MAX_PAGE
                 await act(left[start:end], is_reversed=False, is_complete=end >= len(left))
 
-    async def _page(self, filters: JobFilter, most: int, after: str | None) -> JobPage:
-        """The next jobs that the action applies to. A revive may have to pass many others."""
-        size = MAX_PAGE if self.action is REVIVE else most
+    async def _page(
+        self, filters: JobFilter, most: int, after: str | None
+    ) -> tuple[JobPage, list[JobSummary]]:
+        """The next jobs that the action applies to, and the spared ones among them, which may be many."""
+        size = most if self.action.spares is None else MAX_PAGE
         while True:
             page = await self.access.page(filters, limit=size, after=after)
-            places = [place for place, job in enumerate(page.jobs) if self.action.applies_to(job)]
-            if len(places) <= most:
-                return JobPage([page.jobs[place] for place in places], page.after)
-            size = places[most]
+            jobs, spared = await self.access.spare(self.action, [*filter(self.action.applies_to, page.jobs)])
+            if len(jobs) <= most:
+                return JobPage(jobs, page.after), spared
+            size = page.jobs.index(jobs[most])
 
     async def _send(self, jobs: Sequence[JobSummary], *, is_reversed: bool = False) -> list[Result]:
         if self.action.command is None:

@@ -12,6 +12,7 @@ left, until one finds nothing to cancel. They begin with the earliest job, since
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
@@ -30,7 +31,6 @@ from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import LIVE_STATES, JobState
-from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import MAX_PAGE, read_cursor, write_cursor
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
 
@@ -39,6 +39,8 @@ _logger = logging.getLogger("tidelog.client.client")
 CURSOR_MARK: Final = "~"
 """Tells the cursor of a cancel from that of a list."""
 STATE_ORDER: Final = (JobState.AWAITING_PARENT, JobState.SCHEDULED, JobState.LEASED)
+_WITH_SPARED: Final = re.compile(r"(.+)\.([0-9]{1,18})")
+"""A cursor ends with the number of undos only if there are any, so that 0.9.0 can read the others."""
 _MAX_TRIES: Final = 3
 _MAX_SWEEPS: Final = 10
 """A job that changes faster than Postgres shows it is reported after so many sweeps."""
@@ -112,12 +114,9 @@ class Cancellation:
 
     def resume(self, after: str, known: BulkSnapshot | None) -> None:
         """Continue at the `after` of a result. Raises `InvalidQuery` if that belongs to other filters."""
-        types = tuple(map(type, astuple(self._place)))
-        try:
-            values = read_cursor(after[1:], self._timeless, types[:-1])  # 0.9.0 did not write `spared`
-        except InvalidQuery:
-            values = read_cursor(after[1:], self._timeless, types)
-        place = _Place(*cast("list[Any]", values))
+        text, spared = found.groups() if (found := _WITH_SPARED.fullmatch(after[1:])) else (after[1:], "0")
+        values = read_cursor(text, self._timeless, tuple(map(type, astuple(self._place)[:-1])))
+        place = replace(_Place(*cast("list[Any]", values)), spared=int(spared))
         first = BulkSnapshot.read(place.snapshot, CANCEL.name, self._filters)
         self.begin(msgspec.structs.replace(known or first, start=first.start))
         self._place = replace(place, is_confirmed=place.is_confirmed or known is not None)
@@ -126,19 +125,22 @@ class Cancellation:
         """Cancel until `limit` jobs were looked at. Yields the result so far, and at last the final one."""
         place, model = self._place, await self._access.reads.model()
         left = sys.maxsize if limit is None else limit
-        size = MAX_PAGE
+        size, undos = MAX_PAGE, list[JobSummary]()
         while True:
             if place.is_ahead:
                 await self._catch_up()
             is_sweep = place.stage not in range(len(self._states))
             stage = replace(self._filters, order=JobOrder.EARLIEST if is_sweep else JobOrder.LATEST)
             stage = stage if is_sweep else replace(stage, states=(self._states[place.stage],))
-            size = left if 0 < left < size else size
+            size = left if 0 < left < size and not undos else size  # many more undos may follow
             page = await model.page(stage, limit=size, after=place.cursor or None)
             found = self._in_reach(page.jobs, asks_again=not is_sweep and self._snapshot is not None)
             found, undos = await self._access.spare(CANCEL, found)
             if found and left <= 0:  # only now is it known that another call is needed
                 break
+            if len(found) > left > 0:
+                size = page.jobs.index(found[left])
+                continue
             selected = await self._selected(found)
             waves = await self._waves(selected, stage)
             children = await self._children(waves)
@@ -286,7 +288,8 @@ class Cancellation:
         total = add_results(total, CANCEL, self._changed, list(self._changed.values()))
         place = replace(self._place, reported=self._place.reported + total.matched)
         if not is_last:
-            return replace(total, after=CURSOR_MARK + write_cursor(astuple(place), self._timeless))
+            cursor = CURSOR_MARK + write_cursor(astuple(place)[:-1], self._timeless)
+            return replace(total, after=f"{cursor}.{place.spared}" if place.spared else cursor)
         counted = 0 if self._snapshot is None else self._snapshot.count or 0
         missing = max(counted - place.reported, 0)
         return replace(

@@ -6,20 +6,17 @@ Each job is treated as if it were named alone, so none is spared. Only their ord
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from dataclasses import replace
 
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import new_id
-from tidelog.client.errors import ProjectionBehind
 from tidelog.client.lists.bulk_actions import CANCEL, RERUN, BulkResult, add_results
-from tidelog.client.lists.cancelling import STATE_ORDER, ended_by_callers, in_waves
+from tidelog.client.lists.cancelling import STATE_ORDER, in_waves
 from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.reading import ReadModel
 from tidelog.client.rerun import rerun_all
 from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId
-from tidelog_events.replies import Result
 from tidelog_projections.postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
@@ -38,12 +35,7 @@ async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> 
             for job_id in ids
         ]
         replies = await access.dispatcher.execute_all(Cancel.TYPE, commands, access.timeout)
-        results = {job_id: reply.result for job_id, reply in zip(ids, replies, strict=True)}
-        if late := [each for each in ids if results[each] is Result.NOT_CANCELLABLE and each in waiters]:
-            with suppress(ProjectionBehind):  # only the count depends on it
-                await access.catch_up()
-                results |= await ended_by_callers(model, late)
-        total = add_results(total, CANCEL, ids, list(results.values()))
+        total = add_results(total, CANCEL, ids, [reply.result for reply in replies])
         yield total
 
 
