@@ -174,7 +174,7 @@ class Connector:
                 self._found_dead_at = now
                 with suppress(*CLOSED_ERRORS):  # a pool may have taken it back
                     connection.terminate()
-        return has_answered
+        return has_answered and not transport.is_closing()
 
     def abandon(self, connection: Connection) -> None:
         """Close a connection whose statement may still run.
