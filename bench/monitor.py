@@ -34,6 +34,7 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.read import (
     audit,
     failing_steps,
+    job_traits,
     jobs,
     payloads,
     queries,
@@ -136,6 +137,9 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
     "arguments: type, queue": _search(wire_name="type-7", queue=_MAIL),
     "arguments: of a page": lambda connection, _: jobs.values(
         connection, [JobId(f"mail/{2 * number}") for number in range(50)], ["payload"]
+    ),
+    "older changes of debounces": lambda connection, _: job_traits.having(
+        connection, job_traits.Trait.SUPERSEDED, [JobId(f"mail/{10 * number + 4}") for number in range(50)]
     ),
     "counts by state": lambda connection, _: jobs.count_by_state(connection),
     "tab: frequent tag": lambda connection, _: jobs.count(connection, JobFilter(any_tag=(("tenant", "3"),))),

@@ -4,7 +4,7 @@ INSERT INTO jobs (
     job_id, queue, wire_name, state, state_ordinal, attempt, returned, enqueue_sequence, due_time, mode, priority,
     parents_remaining, lease_owner, lease_expiry, leased_at, cancel_requested, terminal_at, terminal_cause, last_error,
     failure_group, payload, output, retry, workflow_id, schedule_id, member_of, enqueued_at, updated_at, partition,
-    sequence
+    sequence, unique_key, replaces
 )
 SELECT
     queue || '/' || i, queue, wire_name, state,
@@ -19,7 +19,8 @@ SELECT
     '{"to": "bob@example.org", "amount": 12}', CASE WHEN kind = 'Succeeded' THEN '{"id": 42}'::json END,
     '{"max_attempts": 10}', CASE WHEN i % 10 = 7 THEN 'flow-' || i / 1000 END,
     CASE WHEN i % 20 = 3 THEN queue || '/schedule-' || i / 20 % 5000 END,
-    CASE WHEN i % 10 = 8 THEN queue || '/batch-' || i / 10000 END, past, now(), 0, i
+    CASE WHEN i % 10 = 8 THEN queue || '/batch-' || i / 10000 END, past, now(), 0, i,
+    CASE WHEN i % 10 = 4 THEN 'product-' || i / 100 END, nullif(i % 10 = 4, false)
 FROM (
     SELECT
         i, kind, CASE WHEN kind IN ('Due', 'Later', 'Retrying') THEN 'Scheduled' ELSE kind END AS state,

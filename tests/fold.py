@@ -80,7 +80,6 @@ class Folded:
     tags: tuple[Tag, ...]
     retry: RetryPolicy
     pinned_retry: bool
-    replaces: bool
     caller: Caller | None
     trace_context: str | None
     workflow_id: str | None
@@ -142,7 +141,6 @@ class Folded:
             tags=tuple(birth.tags),
             retry=birth.retry,
             pinned_retry=birth.pinned_retry,
-            replaces=birth.replaces,
             caller=birth.caller,
             trace_context=birth.trace_context,
             workflow_id=birth.workflow_id,

@@ -62,8 +62,6 @@ class JobRecord(JobHeader, JobSpec):
         payload, output: compact JSON text.
         retry: the policy of its command. Otherwise the default, until a lease applies the handler's.
         pinned_retry: whether its command has named the default policy, which then stays.
-        replaces: whether it has a `unique_key`, and its `on_conflict` was not Reject. Releases up to 0.9.0
-            have not recorded that.
         returned: the number of attempts that workers returned. They do not count.
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
         batch: for a batch, the counts after the last event about its members.
@@ -94,7 +92,6 @@ class JobRecord(JobHeader, JobSpec):
     member_of: JobId | None = None
     caller: Caller | None = None
     pinned_retry: bool = False
-    replaces: bool = False
     order_position: Sequence | None = None
     progress: Progress | None = None
     wait: JobWait | None = None
@@ -160,7 +157,6 @@ class JobRecord(JobHeader, JobSpec):
         record.terminal_cause = event.terminal_cause
         record.member_of = event.member_of
         record.pinned_retry = event.pinned_retry
-        record.replaces = event.replaces
         copy_job_spec(event, record)
         if event.caller is not None:
             record.caller = event.caller

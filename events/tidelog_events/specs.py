@@ -84,7 +84,6 @@ LATER_FIELDS: Final = frozenset(
     {
         *_OPTIONAL_FIELDS,
         "pinned_retry",
-        "replaces",
         "order_position",
         "signal",
         "batch",

@@ -81,7 +81,6 @@ def test_a_record_has_every_field() -> None:
         "cancel_requested": False,
         "paused": False,
         "pinned_retry": False,
-        "replaces": False,
         "caller": None,
         "progress": None,
         "wait": None,

@@ -46,6 +46,38 @@ async def test_waiters_are_found_through_lines_parents_batches_and_calls(project
     assert [(job.job_id, job.tags) for job in matching] == [("q/after", ("mine",))]
 
 
+@pytest.mark.parametrize(
+    ("caller", "name", "ahead", "is_undo"),
+    [
+        ("q/head", "undo:charge", 1, True),
+        ("q/unknown", "undo:charge", 1, True),
+        ("q/head", "ship", 1, False),
+        ("q/head", "undo:charge", 0, False),
+    ],
+)
+@pytest.mark.usefixtures("story")
+async def test_an_undo_is_recognised_before_the_tables_show_the_cancel_of_its_caller(
+    projection, tables, caller, name, ahead, is_undo
+):
+    """The caller's partition may be behind that of the undo."""
+    await tables.connection.execute(
+        "UPDATE jobs SET caller = (SELECT json_build_object('job_id', $1::text, 'name', $2::text, 'sequence',"
+        " enqueue_sequence, 'began', sequence + $3) FROM jobs WHERE job_id = 'q/head')"
+        " WHERE job_id = 'q/after'",
+        caller,
+        name,
+        ahead,
+    )
+    assert bool(await projection.having(Trait.UNDO, ["q/after"])) is is_undo
+
+
+@pytest.mark.usefixtures("story")
+async def test_jobs_can_be_read_before_the_upgrade_that_records_debounces(projection, tables):
+    """An application may get the release before the database does."""
+    await tables.connection.execute("ALTER TABLE jobs DROP COLUMN replaces")
+    assert (await projection.job("q/head")).order_key == "line"
+
+
 @pytest.mark.parametrize("added", [[], ["mine"], ["mine", "new"]])
 async def test_earlier_states_leave_out_the_jobs_that_were_changed_or_tagged(projection, story, added):
     then = dict.fromkeys(["q/head", "q/second", "q/third", "q/new"], story.events[-1].sequence)

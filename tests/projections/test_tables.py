@@ -127,7 +127,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
         "parents_remaining": 2,
         "cancel_requested": False,
         "pinned_retry": False,
-        "replaces": False,
+        "replaces": None,
         "cancel_at_deadline": False,
         "caller": None,
         "paused": False,

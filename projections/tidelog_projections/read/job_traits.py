@@ -53,17 +53,20 @@ _STOPS_LINE: Final = """j.order_position IS NOT NULL AND (
 _IS_PLANNED: Final = f"""j.failure_group IS NULL
     AND coalesce(j.wait ->> 'kind', 'Sleep') IN ('Sleep', 'Snooze')
     AND coalesce(j.wait ->> 'name', '') NOT LIKE '{TryName.RETRY}#%'"""
-# A dead letter has lost its `cancel_requested`, but still needs its undos.
+# A dead letter has lost its `cancel_requested`, but still needs its undos. If the caller's partition is
+# behind, its row is missing or older than the call, and the name has to suffice.
 _IS_UNDO: Final = f"""j.caller IS NOT NULL AND EXISTS (
     WITH RECURSIVE above (caller, is_undo) AS (
         SELECT j.caller, false
         UNION ALL
-        SELECT c.caller, a.caller ->> 'name' ~ '{UNDO_CALL}'
-            AND (c.cancel_requested OR c.state IN ('DeadLettered', 'Quarantined'))
-        FROM above a, LATERAL (
-            SELECT caller, cancel_requested, state, enqueue_sequence FROM tidelog.jobs
-            WHERE job_id = a.caller ->> 'job_id' OFFSET 0
-        ) c WHERE c.enqueue_sequence = (a.caller ->> 'sequence')::bigint
+        SELECT c.caller, a.caller ->> 'name' ~ '{UNDO_CALL}' AND (
+            c.cancel_requested OR c.state IN ('DeadLettered', 'Quarantined')
+            OR coalesce(c.sequence, -1) < (a.caller ->> 'began')::bigint
+        ) FROM above a LEFT JOIN LATERAL (
+            SELECT caller, cancel_requested, state, sequence FROM tidelog.jobs
+            WHERE job_id = a.caller ->> 'job_id' AND enqueue_sequence = (a.caller ->> 'sequence')::bigint
+            OFFSET 0
+        ) c ON true WHERE a.caller IS NOT NULL
     )
     SELECT FROM above WHERE is_undo
 )"""
@@ -90,7 +93,7 @@ class Trait(Enum):
     CHILD_BUT_NO_UNDO = f"j.caller IS NOT NULL AND NOT ({_IS_UNDO})"
     SUPERSEDED = f"j.replaces AND {_HAS_SUCCESSOR}"
     """An older change of a debounce."""
-    OLDER_OF_KEY = f"NOT j.replaces AND {_HAS_SUCCESSOR}"
+    OLDER_OF_KEY = f"j.replaces IS NULL AND {_HAS_SUCCESSOR}"
     STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
     IS_AWAITED = _IS_AWAITED
     STOPS_LINE = _STOPS_LINE

@@ -151,6 +151,7 @@ class JobChange(Struct, gc=False):
     leased_at: Instant | None = None
     failure: JobFailure | None = None
     is_follow_up: bool | None = None
+    replaces: bool | None = None
     tagged_sequence: Sequence | None = None
     stored_tags: int = 0
     is_new: bool = False
@@ -175,7 +176,7 @@ class JobChange(Struct, gc=False):
             self.first = FirstTransitions()
             self.is_new = self.is_changed = False
             self.leased_at = self.failure = self.output = self.is_follow_up = self.tagged_sequence = None
-            self.stored_tags = 0
+            self.replaces, self.stored_tags = None, 0
             self.parents = ()
 
 
@@ -315,8 +316,11 @@ class Changes:
         if type(event) is Leased:
             change.leased_at = event.at
             change.is_changed = True
-        elif type(event) is Enqueued and event.worker_id is not None and event.caller is None:
-            change.is_follow_up = change.is_changed = True
+        elif type(event) is Enqueued:
+            if event.worker_id is not None and event.caller is None:
+                change.is_follow_up = change.is_changed = True
+            if event.replaces:
+                change.replaces = change.is_changed = True
         elif type(event) in StepNoteChanges.EVENTS:
             self.step_notes.add(event)
         if fails_with_new_tag(event):

@@ -165,6 +165,7 @@ _KEPT_IF_NULL: Final = (
     ("output", "json"),
     ("leased_at", "timestamptz"),
     ("is_follow_up", "boolean"),
+    ("replaces", "boolean"),
     ("tagged_sequence", "bigint"),
     ("first_due_time", "timestamptz"),
     ("first_leased_at", "timestamptz"),

@@ -241,9 +241,9 @@ class VirtualReadModel:
         if trait is Trait.UNDO:
             return {job.job_id for job in jobs if self._is_undo(job)}
         newest = {(job.queue, job.unique_key): job.job_id for job in ledger.jobs()}
-        return {
-            job.job_id for job in jobs if job.replaces and newest[job.queue, job.unique_key] != job.job_id
-        }
+        replaces = {event.job_id: event.replaces for event in ledger.enqueued()}
+        debounced = (job for job in jobs if replaces[job.job_id])
+        return {job.job_id for job in debounced if newest[job.queue, job.unique_key] != job.job_id}
 
     def _is_undo(self, job: JobRecord) -> bool:
         caller = job.caller and self._engine.ledger.job(job.caller.job_id)
