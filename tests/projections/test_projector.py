@@ -215,8 +215,14 @@ async def test_expired_records_that_were_not_read_stop_the_projector(projection:
 
 
 async def test_the_projector_continues_when_postgres_is_back(
-    folder: Path, caplog: pytest.LogCaptureFixture
+    folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    cleaned, delete_old = [], Projection.delete_old
+
+    async def noting(*args):
+        cleaned.append(await delete_old(*args))
+
+    monkeypatch.setattr(Projection, "delete_old", noting)
     story = random_story(seed=3, steps=50)
     log = await log_of(story)
     server = await EmbeddedPostgres.start(folder)
@@ -225,6 +231,7 @@ async def test_the_projector_continues_when_postgres_is_back(
         async with at_work(projector):
             await reach(projection, story)
             await until(lambda: projector.complete_until is not None)
+            await until(lambda: cleaned)  # a clean-up that the outage interrupts has its own warning
             pid_file = folder / "data" / "postmaster.pid"
             postmaster = int(pid_file.read_text(encoding="utf-8").split()[0])
             with caplog.at_level(logging.WARNING):
