@@ -7,14 +7,13 @@ import os
 import sys
 from pathlib import Path
 from statistics import median, median_high
-from tempfile import TemporaryDirectory
 from typing import Annotated, NamedTuple
 
 import asyncpg
 import typer
 
+from bench.installation import roomy_postgres
 from bench.trees import ROOT, packages_of, tree_of
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 _PROCESS = """
 import asyncio, sys, time
@@ -88,18 +87,8 @@ async def _load(tree: Path, folder: str, dsn: str, processes: int, arguments: tu
 
 
 async def _measure(tree: Path, processes: int, arguments: tuple[int, ...]) -> Held:
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        Path(folder).chmod(0o711)  # noqa: ASYNC240  under root, Postgres has another account
-        server = await EmbeddedPostgres.start(Path(folder, "postgres"))
-        try:
-            connection = await asyncpg.connect(server.dsn)
-            await connection.execute("ALTER SYSTEM SET max_connections = 400")
-            await connection.close()
-            await server.stop()
-            server = await EmbeddedPostgres.start(Path(folder, "postgres"))
-            return await _load(tree, folder, server.dsn, processes, arguments)
-        finally:
-            await server.stop()
+    async with roomy_postgres() as (dsn, folder):
+        return await _load(tree, folder, dsn, processes, arguments)
 
 
 def main(

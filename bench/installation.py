@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any
 from uuid import uuid4
 
+import asyncpg
 import orjson
 from tests.providers.kafka import GivenBroker, running_kafka
 from tests.providers.proxy import Proxy
@@ -62,6 +63,23 @@ def addresses(logs: list[str]) -> Iterator[list[str]]:
         if not isinstance(broker, GivenBroker):
             asyncio.run(warm(f"kafka://{broker.address}"))
         yield [f"kafka://{broker.address}" if log == KAFKA else log for log in logs]
+
+
+@asynccontextmanager
+async def roomy_postgres() -> AsyncIterator[tuple[str, str]]:
+    """Run an embedded Postgres with connections for many processes. Yields its address and a new folder."""
+    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
+        Path(folder).chmod(0o711)  # noqa: ASYNC240  under root, Postgres has another account
+        server = await EmbeddedPostgres.start(Path(folder, "postgres"))
+        try:
+            connection = await asyncpg.connect(server.dsn)
+            await connection.execute("ALTER SYSTEM SET max_connections = 600")
+            await connection.close()
+            await server.stop()
+            server = await EmbeddedPostgres.start(Path(folder, "postgres"))
+            yield server.dsn, folder
+        finally:
+            await server.stop()
 
 
 class RunningRole:

@@ -1,6 +1,6 @@
 """What queues and workers cost a job, compared with an earlier commit: `python -m bench.queues COMMIT`.
 
-One engine has a process, and all workers share another. CPU times include the client and the log's server.
+The engine and each worker have a process. CPU times include the client and the log's server.
 """
 
 from __future__ import annotations
@@ -9,25 +9,25 @@ import asyncio
 import gc
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
 from statistics import mean, median
-from tempfile import TemporaryDirectory
+from struct import Struct
 from typing import Annotated, NamedTuple
 
-import asyncpg
 import psutil
 import typer
 
 from bench.budget import cpu_seconds, postmaster
 from bench.figures import MeasureFailed
-from bench.installation import EMBEDDED, Installation, addresses, installed
+from bench.installation import EMBEDDED, Installation, addresses, installed, roomy_postgres
 from bench.trees import ROOT, packages_of, tree_of
 from tidelog import App, StrictContext
 from tidelog.client.client import Client
@@ -35,10 +35,8 @@ from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
-from tidelog.roles.worker import stalls
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.roles.worker.worker import Worker
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 
 class Case(NamedTuple):
@@ -66,15 +64,20 @@ _SECONDS = 15
 """As long as a watch waits, so that each measure has one renewal of all."""
 _BACKLOG = 3_000
 _PATIENCE_SECONDS = 90
+_DELAY = Struct("d")
 
 app = App()
-_delays: list[float] = []
+
+
+def _note_delay(since: float) -> None:
+    """Append to the file that all workers have as standard output. A pipe would wake its reader."""
+    os.write(sys.stdout.fileno(), _DELAY.pack(time.monotonic() - since))
 
 
 @app.job("plain", queue="q0")
 async def plain(sent: float) -> None:
     """Note the time since the enqueue."""
-    _delays.append(time.monotonic() - sent)
+    _note_delay(sent)
 
 
 @app.job("child", queue="q1")
@@ -87,41 +90,60 @@ async def steps(ctx: StrictContext, sent: float) -> None:
     """Note the time until three steps are recorded."""
     for name in "abc":
         await ctx.step(name, asyncio.sleep, 0)
-    _delays.append(time.monotonic() - sent)
+    _note_delay(sent)
 
 
 @app.job("parent")
 async def parent(ctx: StrictContext, sent: float) -> None:
     """Note the time until a child in another queue has ended."""
     await ctx.call("child", child.job())
-    _delays.append(time.monotonic() - sent)
+    _note_delay(sent)
 
 
-async def serve(address: str, prefix: str, queues: int, workers: int) -> None:
-    """Run workers. For each number on standard input, print the delays of that many jobs."""
-    # Each worker samples the CPU time of all threads of its process, which here has many times as many.
-    stalls._cpu_by_thread = dict  # noqa: SLF001
+def serve(address: str, prefix: str, case: Case) -> None:
+    """Run workers until they are killed. They are forked, which saves a hundred times the imports."""
+    gc.freeze()
+    for _ in range(case.workers - 1):
+        if not os.fork():
+            break
+        time.sleep(_SECONDS / case.workers)  # so they do not renew their watches together
+    asyncio.run(_work(address, Topics(prefix), case.queues))
+
+
+async def _work(address: str, topics: Topics, queues: int) -> None:
     settings = WorkerSettings(weights={f"q{number}": 1 for number in range(queues)})
-    stop, topics = asyncio.Event(), Topics(prefix)
-    async with (
-        await open_log(address) as log,
-        Client.open(log, topics) as client,
-        asyncio.TaskGroup() as group,
-    ):
-        for _ in range(workers):
-            connect = partial(open_log, address, create=False)
-            worker = Worker(
-                registry=app.registry, open_log=connect, topics=topics, settings=settings, client=client
-            )
-            group.create_task(worker.run(stop))
-            await asyncio.sleep(0.1)
-        gc.freeze()
-        while line := await asyncio.to_thread(sys.stdin.readline):
-            while len(_delays) < int(line):  # noqa: ASYNC110  a signal would cost each job time
+    connect = partial(open_log, address, create=False)
+    async with await connect() as log, Client.open(log, topics) as client:
+        worker = Worker(
+            registry=app.registry, open_log=connect, topics=topics, settings=settings, client=client
+        )
+        _note_delay(0)  # says that it has started
+        await worker.run(asyncio.Event())
+
+
+@asynccontextmanager
+async def _workers(
+    installation: Installation, case: Case
+) -> AsyncIterator[Callable[[int], Awaitable[list[float]]]]:
+    """Run the workers. Yields a function that waits for the delays of the next jobs."""
+
+    async def delays_of(count: int) -> list[float]:
+        noted = b""
+        async with asyncio.timeout(_PATIENCE_SECONDS):
+            while len(noted := noted + reader.read()) < count * _DELAY.size:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            typer.echo(json.dumps(_delays))
-            _delays.clear()
-        stop.set()
+        return [delay for (delay,) in _DELAY.iter_unpack(noted)]
+
+    file = Path(installation.folder, "delays")
+    command = _command(f"serve({installation.address!r}, {installation.topics.prefix!r}, {case!r})")
+    with file.open("ab") as writer, file.open("rb") as reader:  # noqa: ASYNC230
+        first = await asyncio.create_subprocess_exec(*command, stdout=writer, process_group=0)
+        try:
+            await delays_of(case.workers)
+            yield delays_of
+        finally:
+            os.killpg(first.pid, signal.SIGKILL)
+            await first.wait()
 
 
 async def _load(client: Client, case: Case, seconds: float) -> int:
@@ -159,46 +181,25 @@ async def _server(address: str) -> AsyncIterator[tuple[str, list[psutil.Process]
     if address != EMBEDDED:
         yield address, [psutil.Process(os.getppid())]
         return
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        Path(folder).chmod(0o711)  # noqa: ASYNC240  under root, Postgres has another account
-        server = await EmbeddedPostgres.start(Path(folder, "postgres"))
-        try:
-            connection = await asyncpg.connect(server.dsn)
-            await connection.execute("ALTER SYSTEM SET max_connections = 600")
-            await connection.close()
-            await server.stop()
-            server = await EmbeddedPostgres.start(Path(folder, "postgres"))
-            yield server.dsn, [psutil.Process(), await postmaster(server.dsn)]
-        finally:
-            await server.stop()
+    async with roomy_postgres() as (dsn, _):
+        yield dsn, [psutil.Process(), await postmaster(dsn)]
 
 
 async def measure(address: str, case: Case) -> None:
     """Measure a case with the Tidelog of this process, and print the figures."""
-    async with _server(address) as (reached, processes), installed(reached) as installation:
-        log, topics, pipe = installation.log, installation.topics, asyncio.subprocess.PIPE
-        call = f"serve({reached!r}, {topics.prefix!r}, {case.queues}, {case.workers})"
-        workers = await asyncio.create_subprocess_exec(*_command(call), stdin=pipe, stdout=pipe, limit=2**24)
-
-        async def run(seconds: float) -> list[float]:
-            assert workers.stdin is not None and workers.stdout is not None  # noqa: PT018, S101
-            workers.stdin.write(b"%d\n" % await _load(installation.client, case, seconds))
-            return list(json.loads(await asyncio.wait_for(workers.stdout.readline(), _PATIENCE_SECONDS)))
-
-        try:
-            await run(0)
-            await run(4)  # warms all processes up
-            tps = [TopicPartition(topics.commands, n) for n in range(await log.partitions(topics.commands))]
-            begins = {tp: await log.end_offset(tp) for tp in tps}
-            before = sum(map(cpu_seconds, processes))
-            delays = await run(_SECONDS)
-            used, claims = (
-                sum(map(cpu_seconds, processes)) - before,
-                await _claims_since(installation, begins),
-            )
-        finally:
-            workers.kill()
-            await workers.wait()
+    async with (
+        _server(address) as (reached, processes),
+        installed(reached) as installation,
+        _workers(installation, case) as delays_of,
+    ):
+        log, topics = installation.log, installation.topics
+        await delays_of(await _load(installation.client, case, 4))  # warms all processes up
+        tps = [TopicPartition(topics.commands, n) for n in range(await log.partitions(topics.commands))]
+        begins = {tp: await log.end_offset(tp) for tp in tps}
+        before = sum(map(cpu_seconds, processes))
+        delays = await delays_of(await _load(installation.client, case, _SECONDS))
+        used = sum(map(cpu_seconds, processes)) - before
+        claims = await _claims_since(installation, begins)
     each, count = ("job", len(delays)) if delays else ("second", _SECONDS)
     figures = {f"CPU ms per {each}": 1_000 * used / count, f"claims per {each}": claims / count}
     if case.load == "backlog":
@@ -210,12 +211,12 @@ async def measure(address: str, case: Case) -> None:
 
 
 def _command(call: str) -> list[str]:
-    return [sys.executable, "-c", f"from bench.queues import *; asyncio.run({call})"]
+    return [sys.executable, "-c", f"from bench.queues import *; {call}"]
 
 
 def _figures(tree: Path, address: str, case: Case) -> dict[str, float]:
     variables = os.environ | {"PYTHONPATH": packages_of(tree)}
-    command = _command(f"measure({address!r}, {case!r})")
+    command = _command(f"asyncio.run(measure({address!r}, {case!r}))")
     done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)  # noqa: S603
     if done.returncode:
         raise MeasureFailed(f"{case} failed in {tree}:\n{done.stderr[-3_000:]}")
