@@ -277,6 +277,14 @@ def test_many_parked_claims_are_served_in_parts_and_in_order(partition):
     assert leases == [[(f"q/{number}", f"w{number}")] for number in range(40)]
 
 
+def test_a_watch_that_is_left_for_the_next_part_counts_as_told_only_once(partition):
+    watches = (claim("r", f"w{number}", wait_seconds=30, watch=True) for number in range(20))
+    jobs = (enqueue(one, payload=LARGE, due_time=time_of(1)) for one in ("q/1", "r/1"))
+    partition.do_all([claim("q", "w", wait_seconds=30), *watches, *jobs])
+    assert [len(replies(each)) for each in partition.timers(1)] == [1, 1]
+    assert sum(len(replies(each)) for each in partition.timers(1)) == 4
+
+
 def test_a_large_report_is_applied_in_parts_and_has_one_reply(partition):
     partition.do_all([*(enqueue(one, payload=LARGE) for one in IDS), claim("q", "w", max_jobs=40)])
     parts = [partition.do(report("w", *map(success, IDS), success("q/unknown")))]

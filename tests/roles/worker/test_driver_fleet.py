@@ -182,6 +182,82 @@ def test_a_job_after_a_quiet_time_takes_one_round_trip_and_wakes_one_worker(work
     assert {claim.worker_id for claim in fleet.claims_since(5)} == {fleet.ran_on[job]}
 
 
+def lone_jobs(fleet, count):
+    """Run jobs after quiet times, and return how many workers have claimed for each."""
+    counts = []
+    for _ in range(count):
+        job = fleet.enqueue("q0")
+        fleet.run(7)  # between the renewals of the watches, which would learn of the job too
+        counts.append(len({each.worker_id for each in fleet.claims_since(fleet.due[job]) if not each.watch}))
+    return counts
+
+
+def delay_beside_dead_workers(fleet):
+    """Kill all workers, and return how long a job takes to reach a new one."""
+    for worker in fleet.workers.values():
+        worker.is_alive = False
+    fleet.add_worker(["q0"])
+    fleet.run(3)
+    job = fleet.enqueue("q0")
+    fleet.run(5)
+    return fleet.delay(job)
+
+
+@pytest.mark.parametrize("workers", [20, 100])
+@pytest.mark.parametrize("trip", [0.07, 0.13, 0.24])
+def test_with_a_slow_log_only_the_first_job_wakes_several_workers(workers, trip):
+    assert lone_jobs(idle_fleet(workers, named(8), trip), 6)[1:] == [1] * 5
+
+
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_a_log_that_slows_down_does_not_multiply_the_claims(seconds):
+    fleet = idle_fleet(100, named(8))
+    fleet.trip = 0.2
+    trickle(fleet, named(8), 100, seconds)
+    began = fleet.now
+    jobs = trickle(fleet, named(8), 300, seconds)
+    assert sum(not claim.watch for claim in fleet.claims_since(began)) < 2 * len(jobs)
+
+
+@pytest.mark.parametrize("trip", [0.13, 0.6])
+def test_with_a_slow_log_dead_workers_cost_a_job_less_than_a_second(trip):
+    fleet = idle_fleet(99, ["q0"], trip)
+    lone_jobs(fleet, 2)
+    assert delay_beside_dead_workers(fleet) - 1.5 * trip < 0.8
+
+
+@pytest.mark.parametrize("jobs", [0, 1])
+def test_once_the_log_is_quick_again_dead_workers_are_passed_quickly(jobs):
+    fleet = idle_fleet(99, ["q0"], 0.2)
+    lone_jobs(fleet, 2)
+    fleet.trip = 0.008
+    lone_jobs(fleet, jobs)
+    fleet.run(0 if jobs else 15)
+    assert delay_beside_dead_workers(fleet) < 0.25
+
+
+def test_workers_that_claim_late_because_they_were_busy_are_no_sign_of_a_slow_log():
+    fleet = idle_fleet(30, named(2), concurrency=1)
+    for _ in range(30):
+        fleet.enqueue("q1", 0.5)
+    fleet.run(0.1)
+    fleet.enqueue("q0")
+    fleet.run(1)
+    assert delay_beside_dead_workers(fleet) < 0.25
+
+
+def test_a_worker_that_sleeps_between_its_claims_is_no_sign_of_a_slow_log():
+    fleet = idle_fleet(30, ["q0"])
+    for _ in range(5):
+        fleet.command(type="claim", queue="q0", worker_id="foreign", reply_to="foreign", lease_seconds=30)
+        fleet.run(0.2)
+    for worker in list(fleet.workers.values())[:-1]:
+        worker.is_alive = False
+    job = fleet.enqueue("q0")
+    fleet.run(1)
+    assert fleet.delay(job) < 0.25
+
+
 @pytest.mark.parametrize("queues", [1, 8])
 def test_long_jobs_are_spread_over_the_workers(queues):
     """They may compute, and then one process with ten slots is no match for four."""

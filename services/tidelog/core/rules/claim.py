@@ -51,6 +51,7 @@ def claim(decision: Decision, command: Claim) -> None:
     if granted:
         _reply(decision, queue, command, granted)
         return
+    decision.state.parking.head_start.note_claim(command, decision.now)
     if replaced is not None:
         decision.state.parking.unpark(queue, replaced)
         _reply(decision, queue, replaced.claim, [])
@@ -62,6 +63,8 @@ def claim(decision: Decision, command: Claim) -> None:
         _reply(decision, queue, command, grants)
         if grants and queue.told:  # tell the next watch if jobs are left, and otherwise end the head start
             decision.wake_claims(queue.name)
+        elif not (grants or command.watch):
+            decision.state.parking.head_start.note_reply(command, decision.now, is_miss=True)
     else:
         decision.state.parking.park(queue, command, later(decision.now, command.wait_seconds), decision.now)
 
@@ -110,8 +113,7 @@ def serve_parked(decision: Decision) -> None:
         if decision.size > until:
             parking.queue_timers.set(queue.name, now)
             continue
-        parking.unpark(queue, parked)
-        _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim))
+        _end_wait(decision, queue, parked, may_grant=True)
         add_next(queue, claims)
 
 
@@ -126,10 +128,16 @@ def end_waits(decision: Decision) -> None:
     state = decision.state
     for _, name, worker_id in state.parking.wait_timers.take_due(decision.now):
         queue = state.queue(name)
-        parked = queue.parked[worker_id]
-        state.parking.unpark(queue, parked)
         # Jobs may be due during the head start of a watch.
-        _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim) if queue.told else [])
+        _end_wait(decision, queue, queue.parked[worker_id], may_grant=queue.told > 0)
+
+
+def _end_wait(decision: Decision, queue: Queue, parked: ParkedClaim, *, may_grant: bool) -> None:
+    decision.state.parking.unpark(queue, parked)
+    grants = _grant(decision, queue, parked.claim) if may_grant else []
+    _reply(decision, queue, parked.claim, grants)
+    if not grants:
+        decision.state.parking.head_start.note_reply(parked.claim, decision.now, is_miss=False)
 
 
 def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from tidelog.core.state.head_start import HeadStart
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog.core.state.timers import Timers
 from tidelog_events.commands import Claim
@@ -21,12 +22,10 @@ from tidelog_events.retry import RetryPolicy
 
 _MAX_IDS: Final = 100
 """How many ids are remembered. All workers of one application send the same id."""
-_HEAD_START: Final = Micros(60_000)
-"""How long the watches that were told of a job have to claim it. Their workers may be dead or busy."""
 _FAN_OUT: Final = 5
-"""Each head start that passes multiplies the told watches by this, so 125 know of a job within 0.2 s."""
-_RELEASED_HEAD_START: Final = Micros(3 * _HEAD_START)
-"""The first head start for a released job. If it goes to the wrong worker again, it waits for seconds."""
+"""Each head start that passes multiplies the told watches by this, so 125 know of a job after three."""
+_RELEASED_EXTRA: Final = Micros(120_000)
+"""Lengthens the first head start of a released job. If the wrong worker gets it again, it waits long."""
 _MAX_RELEASED_JOBS: Final = 2_000
 _MAX_RELEASERS: Final = 16
 
@@ -43,6 +42,7 @@ class Parking:
     """When each of these queues can serve its next claim."""
     releasers: OrderedDict[JobId, tuple[WorkerId, ...]] = field(default_factory=OrderedDict)
     """The workers that could not run a job, for the jobs that were released last."""
+    head_start: HeadStart = field(default_factory=HeadStart)
     next_number: int = 0
 
     def park(self, queue: Queue, claim: Claim, until: Instant, now: Instant) -> None:
@@ -75,7 +75,7 @@ class Parking:
             self.releasers.popitem(last=False)
 
     def to_serve(self, queue: Queue, now: Instant) -> Iterator[ParkedClaim]:
-        """The claims to reply to while a queue has due jobs. The caller unparks and serves each.
+        """The claims to reply to while a queue has due jobs. The caller serves each before it continues.
 
         A watch takes no job, so telling all would make all workers claim. One is told for each job, and
         more only if jobs are still due after their head start.
@@ -90,12 +90,12 @@ class Parking:
             if releasers and queue.told and not is_late:
                 return
             parked = _least_like(queue, releasers) if releasers else _in_turn(queue, is_late=is_late)
+            yield parked
             if parked.claim.watch:
                 if is_late or not queue.told:
-                    head_start = _RELEASED_HEAD_START if releasers and not is_late else _HEAD_START
-                    queue.remind_at = later(now, head_start)
+                    extra = _RELEASED_EXTRA if releasers and not is_late else 0
+                    queue.remind_at = later(now, Micros(self.head_start.length + extra))
                 queue.told += 1
-            yield parked
 
 
 def _in_turn(queue: Queue, *, is_late: bool) -> ParkedClaim:
