@@ -53,13 +53,14 @@ class Case(NamedTuple):
 _CASES = [
     *(Case("plain", queues) for queues in (1, 8, 300)),
     *(Case("plain", 8, workers) for workers in (20, 100)),
+    Case("lone", 8, 20),
     Case("steps", 1),
     Case("parent", 2),
     *(Case("backlog", queues) for queues in (1, 8, 300, 3_000)),
     Case("idle", 12, 20),
     *(Case("idle", queues) for queues in (300, 3_000)),
 ]
-_RATES = {"plain": 20, "steps": 5, "parent": 5}
+_RATES = {"plain": 20, "lone": 1, "steps": 5, "parent": 5}
 _SECONDS = 15
 """As long as a watch waits, so that each measure has one renewal of all."""
 _BACKLOG = 3_000
@@ -77,6 +78,12 @@ def _note_delay(since: float) -> None:
 @app.job("plain", queue="q0")
 async def plain(sent: float) -> None:
     """Note the time since the enqueue."""
+    _note_delay(sent)
+
+
+@app.job("lone")
+async def lone(sent: float) -> None:
+    """Like `plain`, but so rare that most come after a quiet time."""
     _note_delay(sent)
 
 
@@ -161,7 +168,7 @@ async def _load(client: Client, case: Case, seconds: float) -> int:
     async with asyncio.TaskGroup() as group:
         for _ in range(count):
             await asyncio.sleep(random.expovariate(_RATES[case.load]))
-            queue = f"q{random.randrange(case.queues if case.load == 'plain' else 1)}"
+            queue = f"q{random.randrange(1 if case.load == 'parent' else case.queues)}"
             group.create_task(client.enqueue(case.load, {"sent": time.monotonic()}, queue=queue))
     return count
 
@@ -185,11 +192,11 @@ async def _server(address: str) -> AsyncIterator[tuple[str, list[psutil.Process]
         yield dsn, [psutil.Process(), await postmaster(dsn)]
 
 
-async def measure(address: str, case: Case) -> None:
+async def measure(address: str, case: Case, delay_ms: float) -> None:
     """Measure a case with the Tidelog of this process, and print the figures."""
     async with (
         _server(address) as (reached, processes),
-        installed(reached) as installation,
+        installed(reached, delay_ms) as installation,
         _workers(installation, case) as delays_of,
     ):
         log, topics = installation.log, installation.topics
@@ -214,9 +221,9 @@ def _command(call: str) -> list[str]:
     return [sys.executable, "-c", f"from bench.queues import *; {call}"]
 
 
-def _figures(tree: Path, address: str, case: Case) -> dict[str, float]:
+def _figures(tree: Path, address: str, case: Case, delay_ms: float) -> dict[str, float]:
     variables = os.environ | {"PYTHONPATH": packages_of(tree)}
-    command = _command(f"asyncio.run(measure({address!r}, {case!r}))")
+    command = _command(f"asyncio.run(measure({address!r}, {case!r}, {delay_ms}))")
     done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)  # noqa: S603
     if done.returncode:
         raise MeasureFailed(f"{case} failed in {tree}:\n{done.stderr[-3_000:]}")
@@ -228,6 +235,7 @@ def main(
     log: Annotated[str, typer.Option(help="`embedded`, `kafka`, or the address of a log.")] = EMBEDDED,
     only: Annotated[list[str] | None, typer.Option(help=f"Of {', '.join(map(str, _CASES))}.")] = None,
     rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 3,
+    delay_ms: Annotated[float, typer.Option(min=0, help="Added to each request to the log.")] = 0,
 ) -> None:
     """Run each case with this tree and with the commit in turn. A name is `load-QUEUESxWORKERS`."""
     if unknown := set(only or ()) - set(map(str, _CASES)):
@@ -236,7 +244,8 @@ def main(
         for case in (case for case in _CASES if not only or str(case) in only):
             pairs = []
             for number in range(rounds):
-                found = {tree: _figures(tree, address, case) for tree in (earlier, ROOT)[:: (-1) ** number]}
+                trees = (earlier, ROOT)[:: (-1) ** number]
+                found = {tree: _figures(tree, address, case, delay_ms) for tree in trees}
                 pairs.append((found[earlier], found[ROOT]))
             for name in pairs[0][0]:
                 old, new = (median(each[name] for each in side) for side in zip(*pairs, strict=True))
