@@ -21,6 +21,8 @@ from tidelog_events.jsontext import dumps
 from tidelog_events.steps import CANCEL_MARKS, StepMark, StepValue, TryName
 
 ON_CANCEL: Final = "on-cancel:"
+UNDO_CALL: Final = "^undo[0-9]*:"
+"""Matches the names that `Undos.call_name` gives."""
 MAX_UNDO_NAME_CHARS: Final = 170
 _CANCELLED: Final = "cancelled"
 _CALL_STEP_BYTES: Final = 350

@@ -12,6 +12,7 @@ import asyncpg
 from tidelog_events.identity import JobId
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepMark, TryName
+from tidelog_events.undos import UNDO_CALL
 from tidelog_projections.postgres.lookups import select
 from tidelog_projections.read.access import READABLE_STEPS, Readable
 from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan, possible_states
@@ -23,8 +24,6 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger(__name__)
 
-UNDO_CALL: Final = "^undo[0-9]*:"
-"""Matches the names that `Undos.call_name` gives."""
 _MAX_CHECKED: Final = 25_000
 """The most jobs to check for a trait. An action reads them all anyway, so this is more than for a page."""
 

@@ -36,12 +36,13 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.steps import OWN_KINDS, StepRecord
 from tidelog_events.transitions import JobEvent, JobTransition, Leased, StepRecorded
+from tidelog_events.undos import UNDO_CALL
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.errors import InvalidQuery
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
-from tidelog_projections.read.job_traits import UNDO_CALL, Trait
+from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import TransitionRow

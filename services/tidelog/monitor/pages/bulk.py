@@ -275,18 +275,17 @@ async def run_for_ticked(page: Page) -> Response:
             impossible += 1
     spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
-    replies = await _send_in_order(page, bulk, commands)
-    results = Counter(replies)
+    results = Counter(await _send_in_order(page, bulk, commands))
     done = sum(results[result] for result in bulk.done)
     notice = f"{plural(done, 'job')} {_PAST[kind]}."
     if results[Result.CHANGED]:
         them = "it" if results[Result.CHANGED] == 1 else "them"
         notice += f" {results[Result.CHANGED]} had changed, so nothing happened to {them}."
-    if unsent := len(commands) - len(replies):
+    if unsent := len(commands) - results.total():
         notice += f" The cancel left out {plural(unsent, 'job')} that a changed job waits for."
     if results[Result.DUPLICATE]:
         notice += f" {results[Result.DUPLICATE]} had a copy already."
-    if refused := impossible + len(replies) - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
+    if refused := impossible + results.total() - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
         notice += f" {refused} could not be {_PAST[kind]} in their state."
     if spared:
         notice += f" {spared_note(kind, len(spared))}"
