@@ -13,6 +13,7 @@ from uuid import uuid4
 import asyncpg
 import pytest
 from tests.at_work import at_work
+from tests.one_process import until
 from tests.providers.proxy import Proxy
 
 from tidelog import App, NewJob, StrictContext
@@ -93,9 +94,12 @@ async def test_a_transfer_may_outlast_its_timeout_until_it_stops(near, proxy):
         proxy.rate = 45_000
         await producer.append([record], timeout=10)
         assert (await newest_records(far, [tp], timeout=10))[tp].value == record.value
-        proxy.rate, proxy.delay = TWO_MBIT, 3_600
+        proxy.rate, proxy.uploaded = TWO_MBIT, 0
+        append = asyncio.create_task(producer.append([record], timeout=3))
+        await until(lambda: proxy.uploaded > 10_000)  # a server that is silent earlier may not get the record
+        proxy.delay = 3_600
         with pytest.raises(OutcomeUnknown):
-            await producer.append([record], timeout=3)
+            await append
 
 
 @on_linux

@@ -22,7 +22,7 @@ class Proxy:
         hides_end: whether clients do not notice that the server has closed a connection.
         delay: the seconds that it adds to each round trip. Connecting takes one, too.
         rate: the bytes per second in each direction, which all connections share.
-        downloaded: the bytes that the server has sent.
+        downloaded, uploaded: the bytes that the server and the clients have sent.
         round_trips: the length of the longest chain of requests, each sent after the response to the last.
     """
 
@@ -33,7 +33,7 @@ class Proxy:
         self.swallow: bytes | None = None
         self.hides_end = False
         self.delay, self.rate, self.round_trips = 0.0, inf, 0
-        self.downloaded = 0
+        self.downloaded = self.uploaded = 0
         self._free_at = [0.0, 0.0]
         self._serving: list[Any] = []
         self._forgotten = 0
@@ -113,6 +113,7 @@ class Proxy:
                     cost = 1
                     continue
                 depth = self.round_trips + cost
+                self.uploaded += len(data)
                 target.write(data)
                 await target.drain()
             if source is from_server:
