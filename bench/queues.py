@@ -9,7 +9,6 @@ import asyncio
 import gc
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -144,12 +143,14 @@ async def _workers(
     file = Path(installation.folder, "delays")
     command = _command(f"serve({installation.address!r}, {installation.topics.prefix!r}, {case!r})")
     with file.open("ab") as writer, file.open("rb") as reader:  # noqa: ASYNC230
-        first = await asyncio.create_subprocess_exec(*command, stdout=writer, process_group=0)
+        first = await asyncio.create_subprocess_exec(*command, stdout=writer)
         try:
             await delays_of(case.workers)
             yield delays_of
         finally:
-            os.killpg(first.pid, signal.SIGKILL)
+            for forked in psutil.Process(first.pid).children():
+                forked.kill()
+            first.kill()
             await first.wait()
 
 
