@@ -19,14 +19,14 @@ from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Instant, Micros
 
 _SHORTEST: Final = Micros(60_000)
-_LONGEST: Final = Micros(250_000)
+_LONGEST: Final = Micros(200_000)
 """Three head starts find a live worker among a hundred dead ones, which must take less than a second."""
 _MAX_REPLIES: Final = 100
 
 
 @dataclass(slots=True)
 class HeadStart:
-    """The head start in a partition: two round trips, within bounds."""
+    """The head start in a partition: one and a half round trips, within bounds."""
 
     length: Micros = _SHORTEST
     _replies: OrderedDict[tuple[WorkerId, QueueName], tuple[Instant, bool]] = field(
@@ -47,4 +47,4 @@ class HeadStart:
         sent_at, is_miss = reply
         if claim.watch or not is_miss:  # another claim may have been on its way, or may follow a sleep
             most = min(2 * self.length, _LONGEST) if is_miss else self.length
-            self.length = Micros(max(_SHORTEST, min(2 * (now - sent_at), most)))
+            self.length = Micros(max(_SHORTEST, min(3 * (now - sent_at) // 2, most)))
