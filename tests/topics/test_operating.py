@@ -193,6 +193,11 @@ async def test_the_doctor_follows_a_malformed_record_into_the_dead_letter_topic(
             async with shop.observing(letters):
                 await until(lambda: seen == [1])
                 await shop.written(1)
+
+    async def tables_have_the_skip():
+        return (await shop.jobs(2))[1].attempt  # the next job of the key has started
+
+    await until(tables_have_the_skip)  # the next finding does not wait, since other tests' jobs match it
     assert shop.name not in (await finding("failures", "of sources with a dead-letter topic"))["message"]
     assert (await finding("observers", shop.source))["runbook"] == runbook
 
