@@ -219,11 +219,13 @@ def test_a_log_that_slows_down_does_not_multiply_the_claims(seconds):
     assert sum(not claim.watch for claim in fleet.claims_since(began)) < 2 * len(jobs)
 
 
-@pytest.mark.parametrize("trip", [0.13, 0.25])
-def test_with_a_slow_log_dead_workers_cost_a_job_less_than_a_second(trip):
+@pytest.mark.parametrize(("trip", "seconds"), [(0.04, 0.25), (0.13, 1), (0.25, 1), (0.6, 1.7)])
+def test_with_a_slow_log_dead_workers_delay_a_job_only_briefly(trip, seconds):
     fleet = idle_fleet(99, ["q0"], trip)
+    fleet.add_worker(named(2), concurrency=1)  # its first claim finds no job, which shows the round trip
+    fleet.run(2)
     lone_jobs(fleet, 2)
-    assert delay_beside_dead_workers(fleet) < 1
+    assert delay_beside_dead_workers(fleet) < seconds
 
 
 @pytest.mark.parametrize("jobs", [0, 1])

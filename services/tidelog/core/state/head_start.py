@@ -20,7 +20,7 @@ from tidelog_events.instants import Instant, Micros
 
 _SHORTEST: Final = Micros(60_000)
 _LONGEST: Final = Micros(200_000)
-"""Three head starts find a live worker among a hundred dead ones, which must take less than a second."""
+"""With round trips of up to 250 ms, a job gets past a hundred dead workers within a second."""
 _MAX_REPLIES: Final = 100
 
 
