@@ -96,7 +96,8 @@ async def test_a_transfer_may_outlast_its_timeout_until_it_stops(near, proxy):
         assert (await newest_records(far, [tp], timeout=10))[tp].value == record.value
         proxy.rate, proxy.uploaded = TWO_MBIT, 0
         append = asyncio.create_task(producer.append([record], timeout=3))
-        await until(lambda: proxy.uploaded > 10_000)  # a server that is silent earlier may not get the record
+        # A server that is silent earlier may not get the record.
+        await until(lambda: proxy.uploaded > 10_000 or append.done())
         proxy.delay = 3_600
         with pytest.raises(OutcomeUnknown):
             await append
