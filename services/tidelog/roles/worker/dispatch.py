@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 
 from tidelog_events.errors import TidelogError
@@ -20,12 +20,11 @@ class BadDispatch(TidelogError):
 
 
 class DispatchPolicy(ABC):
-    """Shares free slots over queues."""
+    """Shares free slots over its `queues`, of which the most urgent comes first and has the `rank` 0."""
 
-    @property
-    @abstractmethod
-    def queues(self) -> tuple[QueueName, ...]:
-        """The queues, most urgent first."""
+    def __init__(self, queues: Iterable[QueueName]) -> None:
+        self.queues = tuple(queues)
+        self.rank = {queue: rank for rank, queue in enumerate(self.queues)}.__getitem__
 
     @abstractmethod
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
@@ -47,20 +46,15 @@ class Strict(DispatchPolicy):
     """
 
     def __init__(self, queues: Sequence[str]) -> None:
-        self._queues = tuple(_checked(queue) for queue in queues)
-        if not self._queues or len(set(self._queues)) < len(self._queues):
+        super().__init__(map(_checked, queues))
+        if not self.queues or len(set(self.queues)) < len(self.queues):
             raise BadDispatch(f"A worker needs at least one queue, and each only once, not {list(queues)}.")
-        self._rank = _ranks(self._queues)
-
-    @property
-    def queues(self) -> tuple[QueueName, ...]:
-        return self._queues
 
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
-        return {min(candidates, key=self._rank): slots} if candidates and slots > 0 else {}
+        return {min(candidates, key=self.rank): slots} if candidates and slots > 0 else {}
 
     def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:  # noqa: ARG002
-        return min(shares, key=self._rank)
+        return min(shares, key=self.rank)
 
 
 class Weighted(DispatchPolicy):
@@ -83,16 +77,11 @@ class Weighted(DispatchPolicy):
         self._credit = dict.fromkeys(self._weights, 0)
         self._owed = dict.fromkeys(self._weights, 0)
         self._turn: tuple[QueueName | None, float] = None, -inf
-        self._by_weight = tuple(sorted(self._weights, key=lambda queue: -self._weights[queue]))
-        self._rank = _ranks(self._by_weight)
-
-    @property
-    def queues(self) -> tuple[QueueName, ...]:
-        return self._by_weight
+        super().__init__(sorted(self._weights, key=lambda queue: -self._weights[queue]))
 
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
         shares: dict[QueueName, int] = {}
-        eligible = sorted(candidates, key=self._rank)
+        eligible = sorted(candidates, key=self.rank)
         if not eligible:
             return shares
         total = sum(self._weights[queue] for queue in eligible)
@@ -119,10 +108,6 @@ class Weighted(DispatchPolicy):
         for name, share in self.share(jobs, candidates).items():
             self._owed[name] += share
             self._owed[queue] -= share
-
-
-def _ranks(queues: Sequence[QueueName]) -> Callable[[QueueName], int]:
-    return {queue: rank for rank, queue in enumerate(queues)}.__getitem__
 
 
 def _checked(queue: str) -> QueueName:

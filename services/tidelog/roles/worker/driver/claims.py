@@ -25,7 +25,6 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import chain, islice
 from math import inf
-from operator import attrgetter
 
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver_port import Outgoing
@@ -61,7 +60,6 @@ class _Queue:
     """What the worker knows of a queue.
 
     Attributes:
-        rank: 0 for the most urgent one.
         backlog: how many claims in a row have left due jobs.
         open_claims: its open claims, without its watch.
         was_checked: whether it was asked again after misses, since it was last found empty.
@@ -69,7 +67,6 @@ class _Queue:
     """
 
     name: QueueName
-    rank: int
     partition: Partition
     poll_until: float
     backlog: int = 0
@@ -143,8 +140,8 @@ class Claims:
         self._old_engines: set[Partition] = set()
         """The partitions that have rejected a claim. They get only what all releases accept."""
         self._queues = {
-            name: _Queue(name, rank, partition_of(name, partitions), -inf if may_crash else inf)
-            for rank, name in enumerate(policy.queues)
+            name: _Queue(name, partition_of(name, partitions), -inf if may_crash else inf)
+            for name in policy.queues
         }
         self._unasked = dict.fromkeys(self._queues.values())
         """The queues without an open claim or watch."""
@@ -157,16 +154,12 @@ class Claims:
         first.update(dict.fromkeys(islice(self._queues.values(), settings.concurrency)))
         self._open: dict[CommandId, _OpenClaim] = {}
         self._watches: OrderedDict[CommandId, _Queue] = OrderedDict()
-        self._reserved = 0
+        self.reserved = 0
+        """Slots of open claims, which may be granted at any time."""
         self._misses = 0
         self._is_closed = False
         self.may_poll = True
         """Whether new claims may be long polls."""
-
-    @property
-    def reserved(self) -> int:
-        """Slots of open claims, which may be granted at any time."""
-        return self._reserved
 
     @property
     def has_backlog(self) -> bool:
@@ -198,11 +191,11 @@ class Claims:
         if self._is_closed:
             return []
         due = [each for each in self._due if now >= each.retry_at and (each.backlog or not each.open_claims)]
-        sent = list(self._claim_due(due, min(free - self._reserved, limit), now)) if due else []
-        if due and free <= self._reserved:
+        sent = list(self._claim_due(due, min(free - self.reserved, limit), now)) if due else []
+        if due and free <= self.reserved:
             sent += self._free_slots_for(due, now)
         elif self._recent and self._poll_seconds and self.may_poll and not self.has_backlog:
-            sent += self._poll(free - self._reserved, now)
+            sent += self._poll(free - self.reserved, now)
         if self._unasked:
             sent += self._watch_others(now, is_full=free <= 0)
         return sent
@@ -231,7 +224,7 @@ class Claims:
         if prefetched := min(claim.prefetch, len(reply.jobs) - granted):
             self._policy.charge(queue.name, prefetched, [each.name for each in self._due if each.backlog])
         if not claim.is_abandoned:
-            self._reserved -= granted
+            self.reserved -= granted
         if not reply.more:
             self._close(reply.command_id, claim)
             if not claim.is_abandoned:
@@ -402,7 +395,8 @@ class Claims:
         # Unless every queue can have a slot, one is kept for the job that a watch announces.
         spare = len(self._queues) > len(self._polled()) + free
         slots = min(free, MAX_CLAIMED_JOBS) if len(self._queues) == 1 else 1
-        for queue in sorted(self._recent, key=attrgetter("asked_at", "rank")) if free > spare else ():
+        recent = self._recent if free > spare else ()
+        for queue in sorted(recent, key=lambda each: (each.asked_at, self._policy.rank(each.name))):
             if free > spare and not queue.open_claims and now >= queue.retry_at:
                 del self._recent[queue]
                 if queue not in self._due and (queue.watch is None or now < queue.poll_until):
@@ -432,7 +426,7 @@ class Claims:
         is_old = queue.partition in self._old_engines
         reply_by = now + wait + TIMEOUT_SECONDS
         self._open[outgoing.command_id] = _OpenClaim(queue, slots, wait, now, reply_by, prefetch, is_old)
-        self._reserved += slots
+        self.reserved += slots
         queue.open_claims += 1
         return outgoing
 
@@ -484,7 +478,7 @@ class Claims:
         claim.reply_by = now + _REMEMBER_SECONDS
 
     def _release(self, claim: _OpenClaim) -> None:
-        self._reserved -= claim.slots
+        self.reserved -= claim.slots
         queue = claim.queue
         queue.open_claims -= 1
         if not queue.open_claims and queue.watch is None:
