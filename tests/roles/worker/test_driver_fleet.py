@@ -193,11 +193,10 @@ def lone_jobs(fleet, count):
 
 
 def delay_beside_dead_workers(fleet):
-    """Kill all workers, and return how long a job takes to reach a new one."""
+    """Kill all workers but the one that is told last, and return how long a job takes to reach it."""
+    last = [claim.worker_id for _, claim in fleet.claims if claim.queue == "q0"][-1]
     for worker in fleet.workers.values():
-        worker.is_alive = False
-    fleet.add_worker(["q0"])
-    fleet.run(3)
+        worker.is_alive = worker.name == last
     job = fleet.enqueue("q0")
     fleet.run(5)
     return fleet.delay(job)
@@ -253,11 +252,7 @@ def test_a_worker_that_sleeps_between_its_claims_is_no_sign_of_a_slow_log():
     for _ in range(5):
         fleet.command(type="claim", queue="q0", worker_id="foreign", reply_to="foreign", lease_seconds=30)
         fleet.run(0.2)
-    for worker in list(fleet.workers.values())[:-1]:
-        worker.is_alive = False
-    job = fleet.enqueue("q0")
-    fleet.run(1)
-    assert fleet.delay(job) < 0.25
+    assert delay_beside_dead_workers(fleet) < 0.25
 
 
 @pytest.mark.parametrize("queues", [1, 8])
