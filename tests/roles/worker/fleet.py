@@ -36,6 +36,8 @@ class FleetWorker:
     slots: int
     job_types: tuple[str, ...]
     is_alive: bool = True
+    lateness: float = 0.0
+    """Added to each of its round trips."""
     events: list = field(default_factory=list)
     wake: float = inf
     free_since: float = 0.0
@@ -124,6 +126,9 @@ class Fleet:
     def _at(self, time, action):
         heapq.heappush(self._agenda, (time, next(self._numbers), action))
 
+    def _arrival(self, worker):
+        return self.now + (self.trip + worker.lateness) / 2
+
     def _wake_at(self, worker, time):
         if time < worker.wake:
             worker.wake = time
@@ -146,7 +151,7 @@ class Fleet:
                 break
         while batch := [each.command for each in driver.take_commands()]:
             self.claims += [(self.now, each) for each in batch if isinstance(each, Claim)]
-            self._at(self.now + self.trip / 2, partial(self._decide, list(map(encode_command, batch))))
+            self._at(self._arrival(worker), partial(self._decide, list(map(encode_command, batch))))
         self._wake_at(worker, driver.next_wake())
 
     def _start(self, worker, grant):
@@ -180,4 +185,4 @@ class Fleet:
             elif output.to in self.workers:
                 replies.setdefault(output.to, []).append(Answered(decode_reply(encode_reply(output.answer))))
         for name, answers in replies.items():
-            self._at(self.now + self.trip / 2, partial(self.tell, self.workers[name], *answers))
+            self._at(self._arrival(self.workers[name]), partial(self.tell, self.workers[name], *answers))

@@ -321,6 +321,29 @@ def test_a_released_job_goes_to_a_worker_with_other_handlers(old, rate, trip):
     assert len(fleet.released) <= 1 + (rate * trip > 1), "a second one only beside a backlog"
 
 
+@pytest.mark.parametrize(("lateness", "releases"), [(0.3, 2), (0.5, 4)])
+def test_a_released_job_reaches_a_worker_that_is_slower_than_the_others(lateness, releases):
+    fleet = idle_fleet(4, named(2))
+    new = fleet.add_worker(named(2), job_types=("job", "new"))
+    new.lateness = lateness
+    fleet.run(5)
+    job = fleet.enqueue("q0", job_type="new")
+    fleet.run(30)
+    assert fleet.ran_on.get(job) == new.name
+    assert len(fleet.released) <= releases
+
+
+def test_a_job_that_is_released_again_and_again_delays_others_by_less_than_a_second():
+    fleet = idle_fleet(4, named(2))
+    fleet.add_worker(named(2), job_types=("job", "new"), concurrency=1)
+    fleet.enqueue("q1", 100, job_type="new")
+    fleet.run(5)
+    fleet.enqueue("q0", job_type="new")
+    jobs = trickle(fleet, ["q0"], 60, rate=1)
+    assert len(fleet.released) > 20
+    assert max(map(fleet.delay, jobs)) < 1
+
+
 def test_a_released_job_goes_back_to_its_worker_if_there_is_no_other():
     fleet = idle_fleet(2, ["q"])
     fleet.workers["w1"].is_alive = False

@@ -25,9 +25,10 @@ _MAX_IDS: Final = 100
 _FAN_OUT: Final = 5
 """Each head start that passes multiplies the told watches by this, so 125 know of a job after three."""
 _RELEASED_EXTRA: Final = Micros(120_000)
-"""Lengthens the first head start of a released job. If the wrong worker gets it again, it waits long."""
+"""Each release lengthens a job's first head start by this, since the right worker may be the slowest."""
 _MAX_RELEASED_JOBS: Final = 2_000
-_MAX_RELEASERS: Final = 16
+_MAX_RELEASERS: Final = 6
+"""Also bounds that head start, for which the jobs behind a released one may wait."""
 
 
 @dataclass(slots=True)
@@ -93,7 +94,7 @@ class Parking:
             yield parked
             if parked.claim.watch:
                 if is_late or not queue.told:
-                    extra = _RELEASED_EXTRA if releasers and not is_late else 0
+                    extra = _RELEASED_EXTRA * len(releasers) if releasers and not is_late else 0
                     queue.remind_at = later(now, Micros(self.head_start.length + extra))
                 queue.told += 1
 
