@@ -334,14 +334,16 @@ def test_a_released_job_reaches_a_worker_that_is_slower_than_the_others(lateness
 
 
 def test_a_job_that_is_released_again_and_again_delays_others_by_less_than_a_second():
-    fleet = idle_fleet(4, named(2))
-    fleet.add_worker(named(2), job_types=("job", "new"), concurrency=1)
-    fleet.enqueue("q1", 100, job_type="new")
-    fleet.run(5)
+    fleet = idle_fleet(4, named(2), wait_seconds=0)
     fleet.enqueue("q0", job_type="new")
-    jobs = trickle(fleet, ["q0"], 60, rate=1)
-    assert len(fleet.released) > 20
-    assert max(map(fleet.delay, jobs)) < 1
+    while len(fleet.released) < 17:
+        fleet.run(0.01)
+    silent = {"worker_id": "silent", "reply_to": "silent", "lease_seconds": 30, "wait_seconds": 15}
+    fleet.command(type="claim", queue="q0", watch=True, **silent)
+    fleet.run(1.05)  # the job is due again, and the silent worker has its head start
+    job = fleet.enqueue("q0")
+    fleet.run(5)
+    assert 0.5 < fleet.delay(job) < 1
 
 
 def test_a_released_job_goes_back_to_its_worker_if_there_is_no_other():
