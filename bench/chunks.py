@@ -24,7 +24,7 @@ import typer
 from bench.installation import EMBEDDED, addresses, installed
 from bench.jobs import QUEUE
 from tidelog import App, JobContext, NewJob
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 _SIZE, _WAIT, _SLOTS = 100, 0.5, 200
 _SINGLES, _BURST, _SERVICE_SIZE = 60, 400, 20

@@ -16,7 +16,7 @@ import typer
 
 from bench.trees import ROOT
 from tidelog import App, Client, Emitted, Settings, StrictContext
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 _TOKENS_A_SECOND = 50
 

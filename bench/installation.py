@@ -31,7 +31,7 @@ from tidelog.log.topics import Topics
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import parse_instant
-from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
+from tidelog_postgres.embedded import EmbeddedPostgres, embedded_folder
 from tidelog_projections.projection import Projection
 
 EMBEDDED = "embedded"

@@ -20,7 +20,7 @@ from bench.senders import REQUESTS, rates
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob
 from tidelog_events.identity import QueueName, partition_of
-from tidelog_projections.postgres.embedded import embedded_folder
+from tidelog_postgres.embedded import embedded_folder
 
 Values: TypeAlias = Mapping[Figure, float]
 

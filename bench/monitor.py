@@ -51,7 +51,7 @@ from tidelog_projections.tables.failures import FailureState
 from tidelog_projections.tables.schedules import ScheduleFilter
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MANY: Final = 1_000_000
 _DAY: Final = 24 * 3_600 * SECOND

@@ -33,7 +33,7 @@ from bench.restate_peer import isolated, server_version, why_unavailable
 from bench.scenarios import SCENARIOS, STEPS_ONLY, Values
 from bench.tools import TOOLS, Setup
 from tidelog_events.errors import TidelogError
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 ToolName = StrEnum("ToolName", {name: name for name in (*TOOLS, *STEPS_ONLY)})  # type: ignore[misc]  # not literals
 ScenarioName = StrEnum("ScenarioName", {name: name for name in SCENARIOS})  # type: ignore[misc]

@@ -27,7 +27,7 @@ from tidelog.log.port import NewRecord
 from tidelog.log.topics import Topics
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import partition_of
-from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
+from tidelog_postgres.embedded import EmbeddedPostgres, embedded_folder
 
 T = TypeVar("T")
 

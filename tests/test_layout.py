@@ -79,7 +79,8 @@ RELEASED_LOGGERS = """
     tidelog.projector.relay tidelog.redaction tidelog.scheduling.declared tidelog.settings
     tidelog.testing tidelog.worker tidelog_projections.postgres.asyncpg_driver
     tidelog_projections.postgres.embedded_server tidelog_projections.postgres.old_stats
-    tidelog_projections.postgres.wakeups
+    tidelog_projections.postgres.exclusive tidelog_projections.postgres.migration
+    tidelog_projections.postgres.silence tidelog_projections.postgres.wakeups
 """
 """Users' configurations of logging name them, so they stay when a module moves."""
 

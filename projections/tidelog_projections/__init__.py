@@ -1,9 +1,8 @@
 """Owns: Postgres as a projection of the log: its schema, how transitions become rows, and the queries.
-May use: only the messages.
+May use: `tidelog_postgres`, and the messages.
 Start at: `projection.py`, then `apply.py`.
 
-It has three floors, and each imports only those below it: `read`, `tables` and `postgres`. `apply`, `rebuild`
-and `projection` use all three.
+`read` imports `tables`, and `apply`, `rebuild` and `projection` use both.
 
 Every query is a function of a connection: `await projection.read(jobs.page, JobFilter(queue="mail"))`. None
 of them scans the jobs, and lists have no payloads and outputs.

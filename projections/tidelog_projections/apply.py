@@ -14,11 +14,10 @@ import asyncpg
 from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import QueueEvent, ScheduleEvent, Transition
+from tidelog_postgres.connection import SCHEMA
+from tidelog_postgres.lookups import SETTINGS, joined
+from tidelog_postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.errors import Unstorable
-from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.lookups import SETTINGS, joined
-from tidelog_projections.postgres.migration import SWAP_LOCK
-from tidelog_projections.postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
 from tidelog_projections.tables import job_values
 from tidelog_projections.tables.failures import PUT_FAILURES
@@ -37,9 +36,10 @@ from tidelog_projections.tables.schedules import read_schedules, write_schedules
 from tidelog_projections.tables.statistics import ADD_ACTIVITY, NameLimit
 from tidelog_projections.tables.workers import PUT_WORKERS
 from tidelog_projections.tables.workflows import DELETE_EMPTY, PUT_WORKFLOWS
+from tidelog_projections.versions import SWAP_LOCK
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 TransitionT = TypeVar("TransitionT", bound=Transition)
 

@@ -6,15 +6,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.instants import SECOND, Instant
+from tidelog_postgres.connection import SCHEMA
+from tidelog_postgres.errors import ProjectionRefused, QueryTimeout
+from tidelog_postgres.silence import end_silent
+from tidelog_postgres.statements import row_count
 from tidelog_projections.apply import begin
-from tidelog_projections.errors import ProjectionRefused, QueryTimeout
-from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.silence import end_silent
-from tidelog_projections.postgres.statements import row_count
 from tidelog_projections.tables import job_values, statistics
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection, Postgres
+    from tidelog_postgres.connection import Connection, Postgres
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

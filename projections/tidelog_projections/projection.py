@@ -17,14 +17,13 @@ from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
+from tidelog_postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
+from tidelog_postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
+from tidelog_postgres.migration import upgrade
+from tidelog_postgres.polling import SharedPoll
+from tidelog_postgres.silence import end_silent
 from tidelog_projections import apply, housekeeping
 from tidelog_projections.errors import RowsLocked
-from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
-from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.postgres.migration import SCHEMA_VERSION, SWAP_LOCK, upgrade
-from tidelog_projections.postgres.polling import SharedPoll
-from tidelog_projections.postgres.silence import end_silent
-from tidelog_projections.postgres.wakeups import Waker
 from tidelog_projections.read import cancels, following, job_traits, payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.read.following import FollowerPlace, JobNews
@@ -40,9 +39,11 @@ from tidelog_projections.tables.job_values import ValuePart, ValuesTail
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 from tidelog_projections.tables.workers import WorkerRow
+from tidelog_projections.versions import PROJECTION, SCHEMA_VERSION, SWAP_LOCK
+from tidelog_projections.wakeups import Waker
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MAX_CONNECTIONS: Final = 5
 _RETRY_SECONDS: Final = 5.0
@@ -125,7 +126,7 @@ class Projection:
                 statement_seconds=statement_seconds,
             )
             try:
-                schema_found = await upgrade(postgres.run) if migrate else SCHEMA_VERSION
+                schema_found = await upgrade(postgres.run, PROJECTION) if migrate else SCHEMA_VERSION
             except BaseException:
                 await postgres.close()
                 raise

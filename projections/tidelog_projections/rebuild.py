@@ -17,12 +17,12 @@ import asyncpg
 
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.transitions import JobTransition
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
+from tidelog_postgres.errors import LockLost, ProjectionRefused
+from tidelog_postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive, long_transaction
+from tidelog_postgres.silence import SILENCE_SECONDS
 from tidelog_projections.apply import apply, begin, end_batches, put_position, write_changes
-from tidelog_projections.errors import LockLost, ProjectionRefused, RebuildRunning
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
-from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive, long_transaction
-from tidelog_projections.postgres.migration import SWAP_LOCK
-from tidelog_projections.postgres.silence import SILENCE_SECONDS
+from tidelog_projections.errors import RebuildRunning
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.read.lost_changes import Forks
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
@@ -31,6 +31,7 @@ from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.position import LoggedEvent
 from tidelog_projections.tables.statistics import NameLimit
+from tidelog_projections.versions import SWAP_LOCK
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from tidelog_events.record import JobRecord
     from tidelog_events.schedule_record import ScheduleRecord
     from tidelog_events.steps import StepRecord
-    from tidelog_projections.postgres.connection import Connection, Postgres
+    from tidelog_postgres.connection import Connection, Postgres
     from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 
 _logger: Final = logging.getLogger(__name__)

@@ -10,22 +10,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.attachments import (
-    Attachment,
-    absent,
-    find_attachments,
-    listed,
-    restore,
-    unrestorable,
-)
-from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.migration import PROJECTION, migrate
+from tidelog_postgres.attachments import Attachment, absent, find_attachments, listed, restore, unrestorable
+from tidelog_postgres.connection import SCHEMA
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_postgres.migration import migrate
 from tidelog_projections.read.archive import keep_archive
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS
+from tidelog_projections.versions import PROJECTION
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers
 

@@ -1,5 +1,5 @@
 """Owns: event-sourced background jobs, and the names that applications import (docs/contract/client.md).
-May use: `tidelog_events` and `tidelog_projections`.
+May use: `tidelog_events`, `tidelog_postgres` and `tidelog_projections`.
 Start at: `app.py`.
 
 Names are imported when they are first used, so that `tidelog --help` does not wait for pydantic and asyncpg.

@@ -22,7 +22,7 @@ from tidelog.values.codec import payload_reference
 from tidelog.values.reference import Reference
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire
-from tidelog_projections.postgres.address import PostgresAddress, is_postgres
+from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_projections.tables.large_values import INSERT
 
 if TYPE_CHECKING:

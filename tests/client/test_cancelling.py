@@ -15,7 +15,7 @@ from tidelog.client.errors import ProjectionBehind
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
-from tidelog_projections.errors import InvalidQuery
+from tidelog_postgres.errors import InvalidQuery
 
 # ruff: noqa: S311  the cases are seeded
 

@@ -11,7 +11,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.job_query import BulkResult
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
-from tidelog_projections.errors import InvalidQuery
+from tidelog_postgres.errors import InvalidQuery
 
 app = App()
 ONCE = Retry(max_attempts=1)

@@ -41,7 +41,7 @@ from tidelog_events import sealing
 from tidelog_events.commands import COMMANDS_BY_TYPE, Claim, Report, Success, WatchJob
 from tidelog_events.jsontext import dumps
 from tidelog_events.replies import WatchReply
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 
 until = partial(until, timeout=60)
 app = App()

@@ -9,7 +9,7 @@ import pytest
 
 from tidelog import App, CancelJob, Retry, StrictContext
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
-from tidelog_projections.postgres.paging import read_cursor
+from tidelog_postgres.paging import read_cursor
 from tidelog_projections.read.jobs import JobFilter
 
 # ruff: noqa: S311  the cases are seeded

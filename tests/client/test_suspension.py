@@ -13,7 +13,7 @@ from tests.providers.proxy import Proxy
 from tidelog import App, Settings
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.roles.engine import Engine
-from tidelog_projections.postgres import connector
+from tidelog_postgres import connector
 from tidelog_projections.projection import Projection
 
 TOPICS = Settings.model_construct().topics

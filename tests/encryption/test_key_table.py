@@ -18,7 +18,8 @@ from tidelog.encryption import DataKeyErased, DataKeyMissing, Encryption, Keys, 
 from tidelog.values.envelope import Envelope, Key, Place
 from tidelog.values.rotation import rewrap_all
 from tidelog_events.jsontext import dumps
-from tidelog_projections.postgres import migration
+from tidelog_postgres import migration
+from tidelog_projections import versions
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import audit
 
@@ -130,9 +131,9 @@ async def test_an_erased_key_stays_erased_in_every_order_of_restoring(settings, 
 @pytest.mark.parametrize(("schema", "absent"), [(25, "erased"), (29, "missing")], ids=["0.3.0", "0.4.0"])
 async def test_an_upgrade_deletes_no_key_and_a_lost_one_can_be_merged(postgres_dsn, database, schema, absent):
     async def upgrade_to(version):
-        released = {n: sql for n, sql in migration.PROJECTION.migrations.items() if n <= version}
+        released = {n: sql for n, sql in versions.PROJECTION.migrations.items() if n <= version}
         await migration.ensure_schema(
-            database, replace(migration.PROJECTION, migrations=released, functions="")
+            database, replace(versions.PROJECTION, migrations=released, functions="")
         )
 
     await upgrade_to(25)
@@ -192,8 +193,8 @@ async def test_the_previous_release_and_its_roles_go_on_using_the_table(postgres
         await database.execute(ADD_OF_0_3_0, name, dumps(wrapped).decode())
         return contract.mac(secret, b"\x03")[:8].hex()
 
-    released = {n: sql for n, sql in migration.PROJECTION.migrations.items() if n <= 25}
-    await migration.ensure_schema(database, replace(migration.PROJECTION, migrations=released, functions=""))
+    released = {n: sql for n, sql in versions.PROJECTION.migrations.items() if n <= 25}
+    await migration.ensure_schema(database, replace(versions.PROJECTION, migrations=released, functions=""))
     await database.execute(
         "GRANT SELECT, INSERT, DELETE ON tidelog.data_keys TO pg_monitor;"
         "GRANT SELECT ON tidelog.audit TO pg_signal_backend"

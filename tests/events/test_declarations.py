@@ -33,8 +33,8 @@ from tidelog_events.transitions import (
     QueueEvent,
 )
 from tidelog_events.wire import Tags, to_wire
-from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.tables.fold import Changes
+from tidelog_projections.versions import PROJECTION
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
 OF_OPERATORS = sorted(

@@ -21,10 +21,11 @@ from tidelog.encryption import DataKeyErased, Encryption, Keys
 from tidelog.roles.projector import rebuild
 from tidelog.roles.worker.runner import value_writer
 from tidelog.util.clock import wall_clock
-from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable
-from tidelog_projections.postgres.migration import PROJECTION
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_projections.errors import ProjectionUnavailable
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.inspection import inspect
+from tidelog_projections.versions import PROJECTION
 
 # ruff: noqa: F811, S608
 

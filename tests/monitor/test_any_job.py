@@ -31,7 +31,7 @@ from tidelog.settings import Settings
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.errors import QueryTimeout
+from tidelog_postgres.errors import QueryTimeout
 from tidelog_projections.projection import Projection
 
 

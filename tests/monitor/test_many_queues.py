@@ -15,7 +15,7 @@ from tidelog.monitor.app import monitor_app
 from tidelog.settings import Settings
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections.postgres.connection import Postgres
+from tidelog_postgres.connection import Postgres
 from tidelog_projections.projection import Projection
 
 QUEUES = 10_000

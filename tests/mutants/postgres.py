@@ -13,7 +13,7 @@ import asyncpg
 from tests.one_process import TEMPLATE_VARIABLE, create_template
 from tests.providers.postgres import ADDRESS_VARIABLE, server_folder
 
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 
 @contextmanager

@@ -11,7 +11,12 @@ from pathlib import Path, PurePosixPath
 import pytest
 from tests.packaging.tools import BUILD_FILES, ROOT, build
 
-PACKAGES = ("events/tidelog_events", "projections/tidelog_projections", "services/tidelog")
+PACKAGES = (
+    "events/tidelog_events",
+    "projections/tidelog_postgres",
+    "projections/tidelog_projections",
+    "services/tidelog",
+)
 SCHEMAS = list((ROOT / "docs/schemas").iterdir())
 
 

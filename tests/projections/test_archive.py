@@ -13,8 +13,8 @@ from tidelog.roles.projector import rebuild
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND
 from tidelog_events.states import JobState
-from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.postgres.paging import write_cursor
+from tidelog_postgres.errors import InvalidQuery
+from tidelog_postgres.paging import write_cursor
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
 from tidelog_projections.read.archive import page

@@ -21,8 +21,8 @@ from tests.releases.stored import RELEASES
 from tidelog.log.address import open_log
 from tidelog.log.port import LogError
 from tidelog.roles.projector import rebuild
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.projection import Projection
 from tidelog_projections.rebuild import Rebuild
 

@@ -8,10 +8,10 @@ import pytest
 from tests.projections.story import Story, batch_of
 
 from tidelog_events.states import JobState
-from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.read import cancels
 from tidelog_projections.read.job_traits import Trait, having
 from tidelog_projections.read.jobs import JobFilter
+from tidelog_projections.versions import PROJECTION
 
 
 @pytest.fixture

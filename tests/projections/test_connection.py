@@ -10,11 +10,12 @@ import asyncpg
 import pytest
 from tests.projections.log import BOUND
 
-from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
+from tidelog_postgres.errors import ProjectionRefused, QueryTimeout
+from tidelog_projections.errors import ProjectionUnavailable
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 async def test_a_missing_database_is_reported_at_once(postgres_server: str) -> None:
@@ -72,7 +73,7 @@ async def test_a_session_does_not_repeat_its_work(projection: Projection, dsn: s
 async def test_an_error_says_that_all_connections_are_in_use(
     dsn: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidelog_projections.postgres.connection._CONNECT_SECONDS", 0.2)
+    monkeypatch.setattr("tidelog_postgres.connection._CONNECT_SECONDS", 0.2)
     async with await Projection.connect(dsn, max_connections=1) as projection, projection.postgres.session():
         with pytest.raises(QueryTimeout, match=r"Every connection of this process .* was in use"):
             await projection.positions()

@@ -11,10 +11,11 @@ from tests.projections.story import JOB, Story, at_start, batch_of
 from tests.projections.tables import Tables
 
 from tidelog.roles.projector import rebuild
-from tidelog_projections.postgres.migration import PROJECTION, ensure_schema
-from tidelog_projections.postgres.statements import execute_rows, insert
+from tidelog_postgres.migration import ensure_schema
+from tidelog_postgres.statements import execute_rows, insert
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.rows import TRANSITION_COLUMNS, transition_row
+from tidelog_projections.versions import PROJECTION
 
 STORED = "SELECT job_id, type FROM stored_transitions ORDER BY sequence"
 FILES = "SELECT pg_relation_filenode('jobs'), pg_relation_filenode('{}')"
@@ -122,7 +123,7 @@ async def test_an_upgrade_keeps_the_table_if_a_user_has_built_on_it(postgres_dsn
     async with Tables.of(postgres_dsn) as tables:
         await create_tables_of_0_2_0(tables)
         await tables.rows(statement)
-        await ensure_schema(tables.connection)
+        await ensure_schema(tables.connection, PROJECTION)
         assert await tables.tuples(KIND) == [("r",)]
 
 

@@ -12,8 +12,8 @@ from tests.projections.story import START, Story, batch_of
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_postgres.errors import InvalidQuery
+from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs, payloads
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobTab, count, page, tabs

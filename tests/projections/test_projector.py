@@ -22,8 +22,8 @@ from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import Transition
 from tidelog_events.wire import to_wire
+from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_projections.errors import ProjectionUnavailable, SequenceGap
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 

@@ -11,9 +11,9 @@ import pytest
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
 
-from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
-from tidelog_projections.postgres.migration import PROJECTION, SCHEMA_VERSION
+from tidelog_postgres.errors import ProjectionRefused, SchemaTooNew
 from tidelog_projections.projection import Projection
+from tidelog_projections.versions import PROJECTION, SCHEMA_VERSION
 
 
 async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_dsn: str) -> None:

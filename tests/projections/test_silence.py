@@ -25,11 +25,12 @@ from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.roles.projector import Projector, rebuild
 from tidelog_events.identity import Partition
+from tidelog_postgres import connector, exclusive, holders, migration, silence
+from tidelog_postgres.address import PostgresAddress
+from tidelog_postgres.asyncpg_driver import transport_of
+from tidelog_postgres.errors import LockLost, ProjectionError
+from tidelog_projections import versions
 from tidelog_projections.apply import begin
-from tidelog_projections.errors import LockLost, ProjectionError
-from tidelog_projections.postgres import connector, exclusive, holders, migration, silence
-from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.asyncpg_driver import transport_of
 from tidelog_projections.projection import Projection
 from tidelog_projections.rebuild import REBUILD_LOCK, Rebuild
 
@@ -239,7 +240,7 @@ async def test_a_frozen_command_loses_its_lock_to_the_next(projection, monkeypat
 
 async def test_an_upgrade_gets_past_a_frozen_reader(dsn, monkeypatch):
     script = "ALTER TABLE jobs ADD added text"
-    monkeypatch.setitem(migration.PROJECTION.migrations, migration.SCHEMA_VERSION + 1, script)
+    monkeypatch.setitem(versions.PROJECTION.migrations, versions.SCHEMA_VERSION + 1, script)
     monkeypatch.setattr(migration, "_LOCK_SECONDS", 0.1)
     async with session(dsn) as other, asyncio.timeout(BOUND):
         await other.execute("BEGIN READ ONLY; SELECT FROM tidelog.jobs")
@@ -313,9 +314,9 @@ async def test_a_role_without_the_right_to_end_a_session_waits(dsn, tables):
     role = f"other_{secrets.token_hex(4)}"
     await tables.rows(f"CREATE ROLE {role} IN ROLE pg_read_all_stats")
     async with session(dsn) as other:
-        await other.execute(f"BEGIN; SELECT pg_advisory_xact_lock({migration.SWAP_LOCK})")
+        await other.execute(f"BEGIN; SELECT pg_advisory_xact_lock({versions.SWAP_LOCK})")
         await tables.connection.execute(f"SET ROLE {role}; SELECT pg_sleep({2 * LIMIT})")
-        await silence.end_silent(tables.connection, migration.SWAP_LOCK)
+        await silence.end_silent(tables.connection, versions.SWAP_LOCK)
         await tables.connection.execute(f"RESET ROLE; DROP ROLE {role}")
         await other.execute("COMMIT")
 

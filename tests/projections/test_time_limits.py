@@ -13,8 +13,8 @@ from tidelog.log.port import TopicSpec
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.moving import MovingLog
 from tidelog.roles.projector import rebuild
-from tidelog_projections.errors import ProjectionError
-from tidelog_projections.postgres.exclusive import exclusive
+from tidelog_postgres.errors import ProjectionError
+from tidelog_postgres.exclusive import exclusive
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import lost_jobs
 

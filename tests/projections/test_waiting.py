@@ -15,12 +15,12 @@ from tests.projections.story import JOB, PARTITION, Story, batch_of
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_postgres import polling
 from tidelog_projections.errors import ProjectionUnavailable
-from tidelog_projections.postgres import polling
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 async def test_waiting_for_a_position(projection: Projection) -> None:

@@ -18,7 +18,7 @@ import asyncpg
 from tests.providers.programs import Missing
 
 from tidelog.log.address import open_log
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_projections.projection import Projection
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_POSTGRES"

@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 from tests.providers.postgres import server_folder
 
-from tidelog_projections.postgres.embedded_server import ServerFolder
+from tidelog_postgres.embedded_server import ServerFolder
 
 
 class Server:

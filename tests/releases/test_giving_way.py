@@ -14,9 +14,10 @@ from tests.releases.stored import RELEASES
 
 from tidelog.log.postgres import session
 from tidelog.log.postgres.log import PostgresLog
+from tidelog_postgres import migration
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_projections import versions
 from tidelog_projections.apply import begin
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres import migration
 from tidelog_projections.projection import Projection
 
 ALL_TABLES = (
@@ -38,7 +39,7 @@ async def projection(postgres_dsn, monkeypatch):
     """A projection whose next migration locks two tables, in another order than projectors do."""
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
         script = "ALTER TABLE job_steps ADD added text; ALTER TABLE jobs ADD added text"
-        monkeypatch.setitem(migration.PROJECTION.migrations, migration.SCHEMA_VERSION + 1, script)
+        monkeypatch.setitem(versions.PROJECTION.migrations, versions.SCHEMA_VERSION + 1, script)
         yield projection
 
 

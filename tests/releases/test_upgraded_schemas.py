@@ -13,8 +13,9 @@ from tests.providers.postgres import create_database, drop_database
 from tests.releases.stored import RELEASES
 
 from tidelog.log.postgres.session import read_schema
-from tidelog_projections.errors import SchemaTooNew
-from tidelog_projections.postgres.migration import PROJECTION, ensure_schema
+from tidelog_postgres.errors import SchemaTooNew
+from tidelog_postgres.migration import ensure_schema
+from tidelog_projections.versions import PROJECTION
 
 LOG = read_schema()
 SECONDS = 20

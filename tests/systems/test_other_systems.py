@@ -15,7 +15,7 @@ from tests.providers.proxy import Proxy
 
 from tidelog import Settings
 from tidelog.cli.admin import initialise
-from tidelog_projections.postgres.embedded_server import ServerFolder
+from tidelog_postgres.embedded_server import ServerFolder
 
 ON_MACOS = """\
 import resource

@@ -20,7 +20,7 @@ from tests.providers.postgres import server_folder
 
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.util.clock import pause
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 _ROOT: Final = Path(__file__).parents[2]
 _RESTART_SECONDS: Final = 0.5

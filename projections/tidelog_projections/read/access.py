@@ -10,7 +10,7 @@ from tidelog_projections.tables.step_notes import StoredNote, step_notes
 
 if TYPE_CHECKING:
     from tidelog_events.identity import JobId
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 class Readable(IntEnum):

@@ -12,10 +12,10 @@ from typing import IO, TYPE_CHECKING, Final
 
 import asyncpg
 
-from tidelog_projections.errors import InvalidQuery
+from tidelog_postgres.errors import InvalidQuery
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _OUTAGES: Final = ("08", "57")
 """The classes of SQLSTATE for a lost connection, a shutdown and a timeout. Other errors are the query's."""

@@ -13,16 +13,10 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
 from tidelog_events.wire import Tags, read_tag, write_tag
-from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.postgres.lookups import select
-from tidelog_projections.postgres.paging import (
-    DEFAULT_PAGE,
-    Arguments,
-    check_limit,
-    read_cursor,
-    write_cursor,
-)
-from tidelog_projections.postgres.statements import storable, storable_tags, unnest
+from tidelog_postgres.errors import InvalidQuery
+from tidelog_postgres.lookups import select
+from tidelog_postgres.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
+from tidelog_postgres.statements import storable, storable_tags, unnest
 from tidelog_projections.read.jobs import JobFilter, equalities, period, possible_states
 from tidelog_projections.tables.job_rows import DELETIONS
 from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
@@ -30,7 +24,7 @@ from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
 if TYPE_CHECKING:
     import asyncpg
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 @dataclass(frozen=True, slots=True)

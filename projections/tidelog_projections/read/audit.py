@@ -8,18 +8,12 @@ from typing import TYPE_CHECKING, Final
 from tidelog_events.identity import CommandId, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
-from tidelog_projections.postgres.paging import (
-    DEFAULT_PAGE,
-    Arguments,
-    check_limit,
-    read_cursor,
-    write_cursor,
-)
+from tidelog_postgres.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _LAST_CHARACTER: Final = "\U0010ffff"
 

@@ -12,7 +12,7 @@ from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_projections.read.queries import RelatedJob
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_MEMBERS_LEFT: Final = 10_000
 """The count of unfinished members stops at this number."""

@@ -18,7 +18,7 @@ from tidelog_projections.read.order import order_line
 from tidelog_projections.tables.job_steps import job_steps
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MAX_SEARCHED: Final = 100
 """The most jobs to visit in the search for a cycle."""

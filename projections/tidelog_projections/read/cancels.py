@@ -33,7 +33,7 @@ from tidelog_projections.read.jobs import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _logger = logging.getLogger(__name__)
 

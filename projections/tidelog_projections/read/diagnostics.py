@@ -12,7 +12,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections.postgres.statements import names
+from tidelog_postgres.statements import names
 from tidelog_projections.read import archive, queries
 from tidelog_projections.read.access import READABLE_NOTES, READABLE_STEPS, Readable
 from tidelog_projections.read.archive import ArchivedJob
@@ -30,7 +30,7 @@ from tidelog_projections.tables.step_notes import step_notes
 from tidelog_projections.tables.workers import WorkerRow
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_HOLDERS: Final = 16
 """The most running jobs to return for a queue."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_projections.postgres.lookups import select
+from tidelog_postgres.lookups import select
 from tidelog_projections.read.access import READABLE_NOTES, Readable
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.tables import failures
 from tidelog_projections.tables.failures import FailureGroup, FailureState, error_key
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _JOB: Final = select(
     "wire_name, queue, failure_group, terminal_at", "tidelog.jobs", "job_id", "ARRAY[n.job_id]"

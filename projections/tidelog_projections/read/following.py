@@ -9,11 +9,11 @@ from tidelog_events.identity import JobId
 from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
 from tidelog_events.wire import decode
-from tidelog_projections.postgres.lookups import select
+from tidelog_postgres.lookups import select
 from tidelog_projections.tables.job_values import ROW_BYTES, UNWRITTEN_TAG, PartKind, ValuePart, is_used
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

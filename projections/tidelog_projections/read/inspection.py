@@ -14,10 +14,10 @@ from asyncpg import InsufficientPrivilegeError
 
 from tidelog_events.identity import OF_SOURCE, JobId, Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections.errors import ProjectionError
-from tidelog_projections.postgres.connection import Postgres
-from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.postgres.migration import SCHEMA_VERSION, find_version
+from tidelog_postgres.connection import Postgres
+from tidelog_postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
+from tidelog_postgres.errors import ProjectionError
+from tidelog_postgres.migration import find_version
 from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
@@ -30,9 +30,10 @@ from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.schedules import broken, skipping
 from tidelog_projections.tables.statistics import Activity, activity
+from tidelog_projections.versions import PROJECTION, SCHEMA_VERSION
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _HOUR: Final = 3_600 * SECOND
 _FAR_SECONDS: Final = 0.005
@@ -186,7 +187,7 @@ async def _inspect(connection: Connection, postgres: Postgres) -> Inspection:
         inspection = Inspection(
             postgres.address,
             server_version=server_version,
-            schema_version=await find_version(connection),
+            schema_version=await find_version(connection, PROJECTION),
             clock_ahead=server_time / SECOND - (sent_at + half_trip),
             clock_within=half_trip,
         )

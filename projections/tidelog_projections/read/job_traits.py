@@ -13,14 +13,14 @@ from tidelog_events.identity import JobId
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepMark, TryName
 from tidelog_events.undos import UNDO_CALL
-from tidelog_projections.postgres.lookups import select
+from tidelog_postgres.lookups import select
 from tidelog_projections.read.access import READABLE_STEPS, Readable
 from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan, possible_states
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _logger = logging.getLogger(__name__)
 

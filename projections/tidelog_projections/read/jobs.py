@@ -23,13 +23,7 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Sc
 from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, TERMINAL_STATES, JobState
 from tidelog_events.wire import Message, Tag, Tags, to_wire
-from tidelog_projections.postgres.paging import (
-    DEFAULT_PAGE,
-    Arguments,
-    check_limit,
-    read_cursor,
-    write_cursor,
-)
+from tidelog_postgres.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
 from tidelog_projections.tables.failures import STEP_GROUP
 from tidelog_projections.tables.rows import tag_parts
 
@@ -39,7 +33,7 @@ if TYPE_CHECKING:
     import asyncpg
 
     from tidelog_events.jsontext import JsonBytes
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_SCANNED: Final = 5_000
 """The most jobs to check for one page."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.instants import Instant
 from tidelog_events.steps import StepMark
-from tidelog_projections.postgres.statements import unnest
+from tidelog_postgres.statements import unnest
 from tidelog_projections.tables.position import LoggedEvent
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.tables.position import EventBatch
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters

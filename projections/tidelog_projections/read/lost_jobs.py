@@ -8,14 +8,14 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.wire import decode, encode
-from tidelog_projections.postgres.exclusive import long_transaction
+from tidelog_postgres.exclusive import long_transaction
 from tidelog_projections.read import queries
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidelog_projections.postgres.connection import Connection
-    from tidelog_projections.postgres.exclusive import ExclusiveLock
+    from tidelog_postgres.connection import Connection
+    from tidelog_postgres.exclusive import ExclusiveLock
 
 _AT_ONCE: Final = 500
 _SAVE: Final = """

@@ -9,10 +9,10 @@ from tidelog_events.causes import is_erasure
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_projections.postgres.statements import storable
+from tidelog_postgres.statements import storable
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_IN_LINE: Final = 1_000
 """The most jobs of a key to count."""

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor
+from tidelog_postgres.paging import DEFAULT_PAGE, check_limit, read_cursor
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import (
     SUMMARY_COLUMNS,
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import asyncpg
 
     from tidelog_events.instants import Instant
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

@@ -17,7 +17,7 @@ from tidelog_projections.tables.job_steps import STEP_FIELDS, job_steps, read_st
 from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _LIVE: Final = """
 SELECT state_ordinal, at, job_id, queue, wire_name, payload, returned FROM tidelog.jobs

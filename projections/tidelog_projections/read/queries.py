@@ -11,8 +11,8 @@ from tidelog_events.identity import JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.states import TERMINAL_STATES, DependencyMode, JobState
-from tidelog_projections.postgres.paging import MAX_PAGE
-from tidelog_projections.postgres.statements import names, storable
+from tidelog_postgres.paging import MAX_PAGE
+from tidelog_postgres.statements import names, storable
 from tidelog_projections.read.jobs import JobFilter, JobPage
 from tidelog_projections.read.payloads import PayloadTest, page
 from tidelog_projections.tables.position import ProjectionPosition
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     import asyncpg
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,7 @@ from tidelog_projections.read.diagnostics import MAX_COUNTED, QUEUE_QUERY
 from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 @dataclass(frozen=True, slots=True)

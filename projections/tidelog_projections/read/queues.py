@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections.postgres.statements import names, storable
+from tidelog_postgres.statements import names, storable
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.rows import QUEUE_COLUMNS
@@ -20,7 +20,7 @@ from tidelog_projections.tables.rows import QUEUE_COLUMNS
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_COUNTED: Final = 5_000
 """The most due jobs of a queue to count one by one."""

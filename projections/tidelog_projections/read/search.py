@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.states import JobState
-from tidelog_projections.postgres.statements import storable
+from tidelog_postgres.statements import storable
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 MAX_HITS: Final = 10
 """The most hits of each kind."""

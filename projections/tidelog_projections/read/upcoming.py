@@ -14,8 +14,8 @@ from tidelog_events.identity import QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit
-from tidelog_projections.postgres.statements import storable
+from tidelog_postgres.paging import DEFAULT_PAGE, check_limit
+from tidelog_postgres.statements import storable
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import (
     SUMMARY_COLUMNS,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     import asyncpg
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 _MAX_RUNS: Final = 10

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MERGE_LOCK: Final = 0x71DE_0020
 """Advisory lock: the trigger holds it while a backup is merged."""

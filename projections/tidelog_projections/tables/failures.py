@@ -24,14 +24,14 @@ from tidelog_events.transitions import (
     Returned,
     Succeeded,
 )
-from tidelog_projections.postgres.lookups import joined
-from tidelog_projections.postgres.statements import Row, names, storable, unnest
+from tidelog_postgres.lookups import joined
+from tidelog_postgres.statements import Row, names, storable, unnest
 from tidelog_projections.tables.statistics import OTHER, NameLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MAX_CHARS: Final = 200
 _EXCEPTION: Final = re.compile(r"[A-Za-z_][\w.]*(?=: |$)")

@@ -64,7 +64,7 @@ from tidelog_events.transitions import (
 )
 from tidelog_events.wire import NO_TAGS, Tags, encode, to_wire
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
-from tidelog_projections.postgres.statements import storable, storable_tags
+from tidelog_postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
 from tidelog_projections.tables.history import STORED_TRANSITIONS, FirstTransitions, History
 from tidelog_projections.tables.job_steps import JobStepChanges

@@ -19,7 +19,7 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
-from tidelog_projections.postgres.statements import storable
+from tidelog_postgres.statements import storable
 
 STORED_TRANSITIONS: Final = "stored_transitions"
 """The table of the transitions that are not `FirstTransitions`."""

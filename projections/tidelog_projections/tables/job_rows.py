@@ -12,14 +12,8 @@ from tidelog_events.jsontext import NULL
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_events.transitions import JOB_EVENT_CLASSES, Enqueued, Purged
 from tidelog_events.wire import NO_TAGS
-from tidelog_projections.postgres.lookups import joined, row_of_new, rows_with, select
-from tidelog_projections.postgres.statements import (
-    copy_columns,
-    execute_columns,
-    execute_rows,
-    insert,
-    unnest,
-)
+from tidelog_postgres.lookups import joined, row_of_new, rows_with, select
+from tidelog_postgres.statements import copy_columns, execute_columns, execute_rows, insert, unnest
 from tidelog_projections.tables.failures import JobFailure
 from tidelog_projections.tables.fold import JobChange
 from tidelog_projections.tables.history import ALL_TRANSITIONS, FirstTransitions
@@ -40,7 +34,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from tidelog_events.transitions import Transition
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.tables.fold import Changes
     from tidelog_projections.tables.rows import JobColumn
 

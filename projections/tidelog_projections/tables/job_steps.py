@@ -12,8 +12,8 @@ from tidelog_events.calls import Child
 from tidelog_events.steps import StepKind, StepRecord
 from tidelog_events.transitions import JobEvent, JobSignalled, Requeued, StepRecorded, StepsDropped
 from tidelog_events.wire import decode, derive, encode
-from tidelog_projections.postgres.lookups import joined
-from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
+from tidelog_postgres.lookups import joined
+from tidelog_postgres.statements import execute_rows, insert, storable, unnest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import asyncpg
 
     from tidelog_events.identity import JobId
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

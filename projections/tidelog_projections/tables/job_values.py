@@ -11,11 +11,11 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.identity import JobId, Partition, Sequence
-from tidelog_projections.postgres.lookups import joined, select
-from tidelog_projections.postgres.statements import execute_rows, names, unnest
+from tidelog_postgres.lookups import joined, select
+from tidelog_postgres.statements import execute_rows, names, unnest
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.tables.fold import Deletion
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, cast
 
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from tidelog_events.instants import Instant
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

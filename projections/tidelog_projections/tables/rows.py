@@ -18,7 +18,7 @@ from tidelog_events.jsontext import NULL
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.transitions import CHANGING_FIELDS, JobTransition
 from tidelog_events.wire import NO_TAGS, Tag, Tags, decode, encode
-from tidelog_projections.postgres.statements import Row, storable
+from tidelog_postgres.statements import Row, storable
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import Mark, ProjectionPosition
 

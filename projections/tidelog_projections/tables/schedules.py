@@ -20,9 +20,9 @@ from tidelog_events.schedule_record import ScheduleRecord, ScheduleSkip, Schedul
 from tidelog_events.states import CatchUp, JobState
 from tidelog_events.transitions import ScheduleEvent, SchedulePut, ScheduleRemoved, ScheduleTicked
 from tidelog_events.wire import Message, Tags, decode, encode, read_tag, write_tag
-from tidelog_projections.postgres.lookups import joined, row_of_new, rows_with, select
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
-from tidelog_projections.postgres.statements import (
+from tidelog_postgres.lookups import joined, row_of_new, rows_with, select
+from tidelog_postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
+from tidelog_postgres.statements import (
     Row,
     execute_rows,
     insert,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     import asyncpg
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 @dataclass(slots=True)

@@ -22,13 +22,13 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
-from tidelog_projections.postgres.statements import Row, names, storable, unnest
+from tidelog_postgres.statements import Row, names, storable, unnest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tidelog_events.identity import JobId, QueueName
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _MINUTE: Final = 60 * SECOND
 _HOUR: Final = 60 * _MINUTE

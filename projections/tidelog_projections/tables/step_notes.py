@@ -18,12 +18,12 @@ from tidelog_events.transitions import (
     Returned,
     StepRecorded,
 )
-from tidelog_projections.postgres.lookups import joined
-from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
+from tidelog_postgres.lookups import joined
+from tidelog_postgres.statements import execute_rows, insert, storable, unnest
 from tidelog_projections.tables.failures import STEP_GROUP, error_key, group_of
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 

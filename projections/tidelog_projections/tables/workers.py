@@ -19,11 +19,11 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
-from tidelog_projections.postgres.lookups import joined
-from tidelog_projections.postgres.statements import Row, names, storable, unnest
+from tidelog_postgres.lookups import joined
+from tidelog_postgres.statements import Row, names, storable, unnest
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 
 class _Counts(Struct):

@@ -16,14 +16,14 @@ from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant
 from tidelog_events.states import LIVE_STATES, STATE_ORDINALS, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, MAX_WORKFLOW_JOBS, WorkflowJob, WorkflowRecord
-from tidelog_projections.postgres.lookups import rows_with
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
-from tidelog_projections.postgres.statements import Row, storable, unnest
+from tidelog_postgres.lookups import rows_with
+from tidelog_postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
+from tidelog_postgres.statements import Row, storable, unnest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _COUNTS_OF_STATE: Final = dict.fromkeys(LIVE_STATES, "live") | {
     JobState.SUCCEEDED: "succeeded",

@@ -20,7 +20,7 @@ from tidelog.cli.progress import TERMINAL
 from tidelog.runtime import initialising
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.reporting import rebuild_and_report
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 
 if TYPE_CHECKING:
     from tidelog.admin.doctor.findings import Finding

@@ -29,7 +29,7 @@ def read_settings() -> Settings:
 
 def without_password(address: str) -> str:
     """The address of the log or of Postgres, for messages."""
-    from tidelog_projections.postgres.address import shown
+    from tidelog_postgres.address import shown
 
     return shown(address)
 

@@ -58,7 +58,7 @@ async def init(
     Upgrades an older schema, and applies TIDELOG_LOG_RETENTION. Fails if existing topics have incompatible
     settings.
     """
-    from tidelog_projections.postgres.migration import SCHEMA_VERSION
+    from tidelog_projections.versions import SCHEMA_VERSION
 
     settings = read_settings()
     if (move_log or finish_move) and settings.kafka is not None:

@@ -136,7 +136,7 @@ class _OutageFilter(logging.Filter):
         if not is_ours or record.levelno != logging.WARNING or not isinstance(record.args, tuple):
             return True
         from tidelog.log.port import LogUnavailable, OutcomeUnknown
-        from tidelog_projections.errors import ProjectionUnavailable
+        from tidelog_postgres.errors import ProjectionUnavailable
 
         outages = LogUnavailable | OutcomeUnknown | ProjectionUnavailable
         cause = next((str(error) for error in record.args if isinstance(error, outages)), None)

@@ -29,7 +29,7 @@ from tidelog_events.specs import JobSpec
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
 from tidelog_events.wire import Tags
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.tables.job_values import UNWRITTEN_TAG
 
 MAX_GENERATION: Final = 999_999

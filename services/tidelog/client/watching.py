@@ -12,7 +12,7 @@ from tidelog.client.errors import NoProjection
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog_events.identity import JobId
 from tidelog_events.replies import WatchReply
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from tidelog.editions import edition_problem
 from tidelog.settings import Project, Settings, SettingsError
 from tidelog.util.redaction import DEFAULT_REDACTOR
-from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.postgres.address import PostgresAddress, is_postgres, provide
+from tidelog_postgres.address import PostgresAddress, is_postgres, provide
+from tidelog_postgres.errors import InvalidAddress
 
 OWN_KEYS: Final = ("app", "databases", "edition", "exclude_apps")
 """The keys of `TIDELOG` that are not fields of `Settings`."""

@@ -20,7 +20,7 @@ from tidelog.django.configuration import (
 from tidelog.log.port import LogError
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 
 
 def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = None, **_: object) -> None:

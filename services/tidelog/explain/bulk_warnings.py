@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.util.formatting import plural
 from tidelog_events.instants import Instant
 from tidelog_events.states import TERMINAL_STATES, WAITING_STATES, JobState
-from tidelog_projections.errors import ProjectionRefused, QueryTimeout
+from tidelog_postgres.errors import ProjectionRefused, QueryTimeout
 from tidelog_projections.read import jobs
 from tidelog_projections.read.job_traits import Trait, count_with
 from tidelog_projections.read.jobs import JobCount, JobFilter, possible_states

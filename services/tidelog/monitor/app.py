@@ -39,7 +39,7 @@ from tidelog.monitor.static import serve_static
 from tidelog.monitor.streams import Streams
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError, install_hint
-from tidelog_projections.postgres.embedded import embedded_folder
+from tidelog_postgres.embedded import embedded_folder
 
 if TYPE_CHECKING:
     from tidelog.monitor.security.jwt_verifier import JwtVerifier

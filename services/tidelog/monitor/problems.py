@@ -18,7 +18,7 @@ from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import Result
 from tidelog_events.wire import encode
-from tidelog_projections.errors import InvalidQuery, ProjectionError
+from tidelog_postgres.errors import InvalidQuery, ProjectionError
 
 _logger = logging.getLogger(__name__)
 

@@ -62,7 +62,7 @@ async def initialise(
     from tidelog.log.port import TopicMismatch
     from tidelog.log.topics import topic_retention
     from tidelog.util.private import protect_own_folder
-    from tidelog_projections.postgres.embedded import embedded_folder
+    from tidelog_postgres.embedded import embedded_folder
 
     async with open_log(settings, create=True) as log:
         protect_own_folder(embedded_folder(settings.postgres) or Path(settings.store))

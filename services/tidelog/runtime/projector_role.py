@@ -16,8 +16,8 @@ from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
 from tidelog.util.clock import gather
-from tidelog_projections.postgres.address import is_postgres
-from tidelog_projections.postgres.embedded import require_server
+from tidelog_postgres.address import is_postgres
+from tidelog_postgres.embedded import require_server
 
 logger = logging.getLogger("tidelog.cli")
 

@@ -20,7 +20,7 @@ from tidelog.log.port import LogNotFound, LogNotMoved, LogUnavailable, UnknownTo
 from tidelog.util.clock import pause
 from tidelog.util.threads import LoopThread
 from tidelog_events.errors import TidelogError
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

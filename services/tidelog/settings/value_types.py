@@ -20,8 +20,8 @@ from tidelog.log.kafka.options import KAFKA_SCHEME
 from tidelog.util.shell import expand_home
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import in_seconds, parse_duration
-from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.postgres.address import PostgresAddress, is_postgres
+from tidelog_postgres.address import PostgresAddress, is_postgres
+from tidelog_postgres.errors import InvalidAddress
 
 _MAX_PARTITIONS: Final = 10_000
 _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}

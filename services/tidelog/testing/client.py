@@ -39,8 +39,8 @@ from tidelog_events.transitions import JobEvent, JobTransition, Leased, StepReco
 from tidelog_events.undos import UNDO_CALL
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
+from tidelog_postgres.errors import InvalidQuery
+from tidelog_postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
 from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary

@@ -36,7 +36,6 @@ from tidelog.util.formatting import listed, plural
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.postgres.migration import SCHEMA_VERSION
 from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.inspection import Inspection
 from tidelog_projections.read.jobs import JobCount
@@ -45,6 +44,7 @@ from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import BUCKET_SECONDS, Activity, Histogram
+from tidelog_projections.versions import SCHEMA_VERSION
 
 ENGINE = GroupRole("engine", "t-engine", "t.commands", "jobs cannot start or end")
 SPEC = TopicSpec("t.state", 2, Cleanup.COMPACT)

@@ -66,7 +66,7 @@ def _main(arguments, variables, output, phase, number, silent_seconds) -> None:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     if silent_seconds:
-        pkgutil.resolve_name("tidelog_projections.postgres.exclusive").SILENT_SECONDS = silent_seconds
+        pkgutil.resolve_name("tidelog_postgres.exclusive").SILENT_SECONDS = silent_seconds
     if phase:
         path, name, nth = PHASES[phase]
         owner, calls = pkgutil.resolve_name(path), count(1)

@@ -33,7 +33,7 @@ from shop.urls import beside_a_view
 from tidelog import App, Settings, outbox
 from tidelog.django import backend, task_results, with_dashboard
 from tidelog.encryption import DataKeyErased
-from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_postgres.address import PostgresAddress
 
 
 def finished(result):

@@ -29,8 +29,8 @@ from tidelog.monitor.tools import mcp_server
 from tidelog.settings import Settings
 from tidelog.util.clock import wall_clock
 from tidelog_events.spellings import parse_time
-from tidelog_projections.postgres.address import provide
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.address import provide
+from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_projections.projection import Projection
 
 APP = """\

@@ -21,9 +21,9 @@ from tests.providers.proxy import Proxy
 from tidelog import Settings
 from tidelog.log.address import open_log
 from tidelog.log.port import LogError
-from tidelog_projections.errors import InvalidAddress, ProjectionError
-from tidelog_projections.postgres.address import PostgresAddress, shown
-from tidelog_projections.postgres.connector import Connector
+from tidelog_postgres.address import PostgresAddress, shown
+from tidelog_postgres.connector import Connector
+from tidelog_postgres.errors import InvalidAddress, ProjectionError
 from tidelog_projections.projection import Projection
 
 

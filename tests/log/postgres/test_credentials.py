@@ -15,8 +15,8 @@ from tests.providers.proxy import Proxy
 
 from tidelog.log.address import open_log
 from tidelog.log.port import LogUnavailable
-from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.connector import Connector, is_transient
+from tidelog_postgres.address import PostgresAddress
+from tidelog_postgres.connector import Connector, is_transient
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ from tidelog.util.formatting import plural
 from tidelog.util.liveness import silent_seconds
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.inspection import Inspection, inspect
+from tidelog_projections.versions import SCHEMA_VERSION
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.outbox import OutboxStatus

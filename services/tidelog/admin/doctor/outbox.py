@@ -29,8 +29,8 @@ async def outbox_statuses(settings: Settings) -> list[OutboxStatus]:
 
 async def _has_one_database(settings: Settings) -> bool:
     """Whether the log and the tables have two addresses of the same database, such as that of a pooler."""
-    from tidelog_projections.postgres.wakeups import DATABASE_ID
     from tidelog_projections.projection import Projection
+    from tidelog_projections.wakeups import DATABASE_ID
 
     async def identify(address: str) -> object:
         async with await Projection.connect(address, retry_seconds=0, statement_seconds=2) as tables:

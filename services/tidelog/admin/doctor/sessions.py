@@ -11,7 +11,7 @@ from tidelog.admin.doctor.findings import Finding, Health
 from tidelog.util.clock import pause
 from tidelog.util.formatting import seconds
 from tidelog_events.errors import TidelogError
-from tidelog_projections.postgres import holders
+from tidelog_postgres import holders
 from tidelog_projections.projection import Projection
 
 POSTGRES: Final = "postgres"

@@ -53,10 +53,10 @@ from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import JobId, partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import NotACommand, parse_command, read_object
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.exclusive import exclusive
-from tidelog_projections.postgres.migration import SWAP_LOCK
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_postgres.exclusive import exclusive
 from tidelog_projections.read import lost_jobs
+from tidelog_projections.versions import SWAP_LOCK
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection

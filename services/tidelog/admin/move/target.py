@@ -1,6 +1,6 @@
 """The topics that a move or a restore fills: whether it may write there, and the fences of its writes.
 
-`tidelog_projections/postgres/exclusive.py` states the rule. These fences stop a run that wakes up late:
+`tidelog_postgres/exclusive.py` states the rule. These fences stop a run that wakes up late:
 
 | write | fence |
 |---|---|
@@ -26,8 +26,8 @@ from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
 from tidelog.util.shell import suggest
 from tidelog_events.errors import TidelogError
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.exclusive import ExclusiveLock, exclusive
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_postgres.exclusive import ExclusiveLock, exclusive
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Producer, Writer

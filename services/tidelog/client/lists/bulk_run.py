@@ -34,8 +34,8 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
 from tidelog_events.states import TERMINAL_STATES
-from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_postgres.errors import ProjectionRefused
+from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 
 _logger = logging.getLogger("tidelog.client.client")

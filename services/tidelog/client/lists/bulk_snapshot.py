@@ -16,7 +16,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog_events.identity import NO_SEQUENCE, Sequence
 from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.postgres.paging import digest_of
+from tidelog_postgres.paging import digest_of
 from tidelog_projections.read.jobs import JobOrder
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.replies import Result
 from tidelog_events.states import LIVE_STATES, JobState
-from tidelog_projections.postgres.paging import MAX_PAGE, read_cursor, write_cursor
+from tidelog_postgres.paging import MAX_PAGE, read_cursor, write_cursor
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
 
 _logger = logging.getLogger("tidelog.client.client")

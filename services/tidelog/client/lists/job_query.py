@@ -35,7 +35,7 @@ from tidelog_events.jsontext import Json
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import JobState
 from tidelog_events.wire import Tag, read_tag
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
+from tidelog_postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 
 _logger = logging.getLogger("tidelog.client.client")

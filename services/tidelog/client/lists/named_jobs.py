@@ -17,7 +17,7 @@ from tidelog.client.reading import ReadModel
 from tidelog.client.rerun import rerun_all
 from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId
-from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 

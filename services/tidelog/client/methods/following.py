@@ -23,7 +23,7 @@ from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import JobState
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 from tidelog_projections.read.following import FollowedJob, FollowerPlace, JobNews
 from tidelog_projections.tables.job_values import PartKind, ValuePart
 

@@ -40,7 +40,7 @@ from tidelog_events.sealing import command_id_for, unseal
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive, plain
-from tidelog_projections.errors import ProjectionError
+from tidelog_postgres.errors import ProjectionError
 
 if TYPE_CHECKING:
     from tidelog.values.typed.outputs import OutputType

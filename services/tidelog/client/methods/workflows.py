@@ -19,7 +19,7 @@ from tidelog_events.commands import Cancel, Requeue, Revive
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _logger = logging.getLogger("tidelog.client.client")

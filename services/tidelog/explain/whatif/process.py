@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.explain.whatif.answer import WhatIf, what_if
 from tidelog.log.address import open_log
 from tidelog_events.errors import TidelogError
-from tidelog_projections.postgres.address import provided
+from tidelog_postgres.address import provided
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:

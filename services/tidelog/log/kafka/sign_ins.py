@@ -13,7 +13,7 @@ from aiokafka.errors import SaslAuthenticationFailed, UnsupportedSaslMechanismEr
 from tidelog.log.kafka.options import KafkaSecurity
 from tidelog.log.kafka.tokens import NoToken
 from tidelog.util.redaction import DEFAULT_REDACTOR
-from tidelog_projections.postgres.tls_errors import explain_tls
+from tidelog_postgres.tls_errors import explain_tls
 
 _RECENT_SECONDS: Final = 5.0
 """How long a failure counts. A client that needs the connection retries sooner."""

@@ -17,7 +17,7 @@ from tidelog.log.port import LogError, LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE
 from tidelog.log.postgres.session import MOVED, STATEMENT_SECONDS, channel_of
-from tidelog_projections.postgres.exclusive import long_transaction
+from tidelog_postgres.exclusive import long_transaction
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection

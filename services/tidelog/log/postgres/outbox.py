@@ -19,8 +19,8 @@ from tidelog.log.postgres.session import AS_OUTBOX, STATEMENT_SECONDS, channel_o
 from tidelog.log.postgres.topics import Topic
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
-from tidelog_projections.postgres.address import shown
-from tidelog_projections.postgres.silence import OUTBOX_LOCK, end_silent
+from tidelog_postgres.address import shown
+from tidelog_postgres.silence import OUTBOX_LOCK, end_silent
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection, Rows, Session

@@ -22,14 +22,14 @@ from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogOutdated, LogUnavailable, OutcomeUnknown
 from tidelog.log.traffic import SilenceTimeout, Traffic
 from tidelog.util.clock import Backoff
-from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
-from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
-from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
-from tidelog_projections.postgres.jit import without_jit
-from tidelog_projections.postgres.migration import Schema, upgrade
-from tidelog_projections.postgres.sparing import SPARING_CONNECTIONS, SPARING_IDLE_SECONDS, turns_if_sparing
+from tidelog_postgres.address import PostgresAddress
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
+from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
+from tidelog_postgres.embedded import EmbeddedPostgres
+from tidelog_postgres.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
+from tidelog_postgres.jit import without_jit
+from tidelog_postgres.migration import Schema, upgrade
+from tidelog_postgres.sparing import SPARING_CONNECTIONS, SPARING_IDLE_SECONDS, turns_if_sparing
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -62,7 +62,7 @@ _LACKS_ENQUEUE: Final = """
 SELECT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'enqueue'
     AND pronamespace = to_regnamespace('tidelog'))
 """
-"""Users may drop the schema `tidelog`, since it is derived from the log. This function goes with it."""
+"""The log's function `enqueue` is in the schema of the tables, and is lost if a user drops that schema."""
 
 _GRANT: Final = (
     f". Use the role that ran `tidelog init` and owns the schema {SCHEMA}, or make this role a member of it:"

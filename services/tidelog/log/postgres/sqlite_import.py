@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.log.port import LogError
 from tidelog.log.postgres.blocks import unpack
 from tidelog.log.postgres.session import SCHEMA, Session
-from tidelog_projections.postgres.silence import VOUCHED_LOCK
+from tidelog_postgres.silence import VOUCHED_LOCK
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from tidelog.monitor.problems import Problem
 from tidelog_events.replies import Result
-from tidelog_projections.errors import ProjectionError
+from tidelog_postgres.errors import ProjectionError
 from tidelog_projections.tables import idempotency
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidelog.monitor.connections import Connections
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 _logger = logging.getLogger(__name__)
 

@@ -44,7 +44,7 @@ from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.states import JobState
 from tidelog_events.wire import Tag, to_wire
 from tidelog_events.workflow_record import WorkflowRecord
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
+from tidelog_postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read import audit, jobs, payloads, queues, upcoming
 from tidelog_projections.read.audit import AuditFilter, AuditPage
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary

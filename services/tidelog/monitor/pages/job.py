@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidelog_events.identity import JobId
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.queries import RelatedJob
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from tidelog_events.identity import JobId
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.read.payloads import PayloadSearch
 
 FILTERS: Final = {

@@ -13,7 +13,7 @@ from tidelog.monitor.problems import problem_of
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.util.clock import wall_clock
 from tidelog_events.states import JobState
-from tidelog_projections.errors import ProjectionError, QueryTimeout
+from tidelog_postgres.errors import ProjectionError, QueryTimeout
 from tidelog_projections.read import audit, failing_steps, jobs, queues
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder
 from tidelog_projections.tables import failures

@@ -12,7 +12,7 @@ from tidelog.monitor.security.access import Scope
 from tidelog.observer.status import observer_statuses
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import plural
-from tidelog_projections.errors import ProjectionError
+from tidelog_postgres.errors import ProjectionError
 
 
 @page("/system", "system.html", interval=5.0)

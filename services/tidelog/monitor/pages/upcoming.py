@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from tidelog.inspection.active_workers import ActiveWorkers
     from tidelog.monitor.rendering.payloads import ShortArguments
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
     from tidelog_projections.read.queues import QueueLoad
     from tidelog_projections.read.upcoming import FutureRun, Later

@@ -42,7 +42,7 @@ from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
-from tidelog_projections.errors import QueryTimeout
+from tidelog_postgres.errors import QueryTimeout
 from tidelog_projections.tables.failures import STEP_GROUP
 
 Variables: TypeAlias = Mapping[str, object]

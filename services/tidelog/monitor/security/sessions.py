@@ -11,7 +11,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from tidelog_projections.errors import ProjectionError
+from tidelog_postgres.errors import ProjectionError
 from tidelog_projections.read.queries import end_sessions, has_session_ended
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from tidelog.log.port import Reader, Record
-    from tidelog_projections.postgres.wakeups import Listener
+    from tidelog_projections.wakeups import Listener
 
 READ_SECONDS: Final = 1.0
 """How long an idle projector takes to notice that its partitions have changed."""

@@ -30,19 +30,13 @@ from tidelog.util.formatting import listed
 from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
+from tidelog_postgres.address import PostgresAddress
+from tidelog_postgres.connection import SCHEMA
+from tidelog_postgres.errors import ProjectionError, ProjectionUnavailable
 from tidelog_projections.apply import begin
-from tidelog_projections.errors import (
-    MISMATCH_ADVICE,
-    BatchesLost,
-    ProjectionError,
-    ProjectionUnavailable,
-    RowsLocked,
-    SequenceGap,
-)
-from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.wakeups import Listener
+from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, RowsLocked, SequenceGap
 from tidelog_projections.tables.position import EventBatch, LogEntry, ProjectionPosition
+from tidelog_projections.wakeups import Listener
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Member, Reader, Record

@@ -17,7 +17,7 @@ from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import to_seconds
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, Purged
-from tidelog_projections.errors import ProjectionError, ProjectionRefused
+from tidelog_postgres.errors import ProjectionError, ProjectionRefused
 from tidelog_projections.rebuild import Rebuild, RestoredJob
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import LogEntry, LoggedEvent, ProjectionPosition

@@ -16,7 +16,7 @@ from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog.util.clock import Backoff
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import partition_of
-from tidelog_projections.postgres.address import shown
+from tidelog_postgres.address import shown
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

@@ -16,4 +16,5 @@ def with_current_paths(text: str) -> str:
     for (package, subpackage), modules in _MOVED.items():
         earlier = rf"\b{re.escape(package)}\.(?!{subpackage}(?:\.| import )(?:{modules})\b)({modules})\b"
         text = re.sub(earlier, rf"{package}.{subpackage}.\1", text)
-    return text
+    text = re.sub(r"\btidelog_projections\.postgres\.(wakeups|old_stats)\b", r"tidelog_projections.\1", text)
+    return re.sub(r"\btidelog_projections\.postgres\b", "tidelog_postgres", text)

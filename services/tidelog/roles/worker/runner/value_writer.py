@@ -32,7 +32,7 @@ from tidelog_events.identity import Partition
 from tidelog_events.jsontext import JsonBytes, dumps
 from tidelog_events.steps import CANCEL_MARKS, StepKind, StepMark, is_failure_record
 from tidelog_events.wire import Tags
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 from tidelog_projections.tables.job_values import (
     MAX_EMITTED_BYTES,
     ROW_BYTES,

@@ -16,16 +16,16 @@ from urllib.parse import urlencode
 
 import asyncpg
 
-from tidelog_projections.postgres.address import DRIVER_OPTIONS, Host, PostgresAddress
-from tidelog_projections.postgres.jit import PooledConnection
-from tidelog_projections.postgres.tls_errors import explain_tls
+from tidelog_postgres.address import DRIVER_OPTIONS, Host, PostgresAddress
+from tidelog_postgres.jit import PooledConnection
+from tidelog_postgres.tls_errors import explain_tls
 
 if TYPE_CHECKING:
     from asyncpg.connect_utils import TLSUpgradeProto
 
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.asyncpg_driver")
 
 ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """What asyncpg raises. TimeoutError is an OSError, and some lost connections raise InternalClientError."""

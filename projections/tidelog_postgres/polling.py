@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from tidelog_events.backoff import ExponentialDelay
-from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable
 
 _FIRST_DELAY: Final = 0.002
 _GROWTH: Final = 1.5

@@ -19,21 +19,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import asyncpg
 
-from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.postgres.address import provided
-from tidelog_projections.postgres.asyncpg_driver import (
-    CLOSED_ERRORS,
-    ERRORS,
-    lose,
-    open_connection,
-    transport_of,
-)
-from tidelog_projections.postgres.jit import look_up_types
-from tidelog_projections.postgres.silence import KEEPALIVES, MARK_SESSION, SILENCE_SECONDS, end_silent
+from tidelog_postgres.address import provided
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, lose, open_connection, transport_of
+from tidelog_postgres.errors import InvalidAddress
+from tidelog_postgres.jit import look_up_types
+from tidelog_postgres.silence import KEEPALIVES, MARK_SESSION, SILENCE_SECONDS, end_silent
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.address import Host, PostgresAddress
-    from tidelog_projections.postgres.asyncpg_driver import Connection
+    from tidelog_postgres.address import Host, PostgresAddress
+    from tidelog_postgres.asyncpg_driver import Connection
 
 APPLICATION_NAME: Final = "tidelog"
 _SLOW_SECONDS: Final = 2.0

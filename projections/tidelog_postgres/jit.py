@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
 
-from tidelog_projections.postgres.silence import MARK_TRANSACTION
+from tidelog_postgres.silence import MARK_TRANSACTION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

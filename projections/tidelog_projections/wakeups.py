@@ -14,18 +14,18 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from tidelog_projections.errors import ProjectionError
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
-from tidelog_projections.postgres.connector import Connector
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
+from tidelog_postgres.connector import Connector
+from tidelog_postgres.errors import ProjectionError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidelog_projections.postgres.address import PostgresAddress
-    from tidelog_projections.postgres.asyncpg_driver import Connection
-    from tidelog_projections.postgres.connection import Postgres
+    from tidelog_postgres.address import PostgresAddress
+    from tidelog_postgres.asyncpg_driver import Connection
+    from tidelog_postgres.connection import Postgres
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.wakeups")
 
 HOLDING_LOCK: Final = 0x71DE_0004
 _CHANNEL: Final = "tidelog_projectors"

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final
 import asyncpg
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.old_stats")
 
-VERSIONS: Final = range(5, 9)
+_VERSIONS: Final = range(5, 9)
 """The versions of the schema in which `queue_stats` is a table."""
 
 _VIEWS: Final = """
@@ -32,8 +32,11 @@ WHERE d.classid = 'pg_rewrite'::regclass AND d.refobjid = 'queue_stats'::regclas
 
 
 @asynccontextmanager
-async def keeping_queue_stats(connection: Connection) -> AsyncIterator[None]:
+async def keeping_queue_stats(connection: Connection, version: int) -> AsyncIterator[None]:
     """Run the migrations in this block, in a transaction whose `search_path` is the schema."""
+    if version not in _VERSIONS:
+        yield
+        return
     views = await connection.fetch(_VIEWS)
     await connection.execute(
         "ALTER TABLE queue_stats RENAME TO earlier_queue_stats; CREATE TABLE queue_stats ()"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     _Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | PoolConnectionProxy[asyncpg.Record]"
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.silence")
 
 SILENCE_SECONDS: Final = 20
 KEEPALIVES: Final = {

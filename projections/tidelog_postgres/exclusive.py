@@ -21,14 +21,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from tidelog_projections.errors import LockLost, ProjectionError
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
-from tidelog_projections.postgres.silence import VOUCHED_LOCK, end_silent
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
+from tidelog_postgres.errors import LockLost, ProjectionError
+from tidelog_postgres.silence import VOUCHED_LOCK, end_silent
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection, Postgres
+    from tidelog_postgres.connection import Connection, Postgres
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.exclusive")
 
 SILENT_SECONDS: Final = 60
 NO_TIME_LIMITS: Final = (

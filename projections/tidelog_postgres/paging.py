@@ -12,8 +12,8 @@ from typing import Final
 
 import orjson
 
-from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.postgres.statements import storable
+from tidelog_postgres.errors import InvalidQuery
+from tidelog_postgres.statements import storable
 
 DEFAULT_PAGE: Final = 50
 MAX_PAGE: Final = 500

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus, urlencode
 
-from tidelog_projections.errors import InvalidAddress
+from tidelog_postgres.errors import InvalidAddress
 
 _URL: Final = re.compile(r"(postgres(?:ql)?)(?:\+\w+)?://(.*)", re.DOTALL | re.IGNORECASE)
 _AUTHORITY: Final = re.compile(r"[^/?]*")

@@ -13,12 +13,12 @@ import asyncpg
 from tidelog_events.backoff import ExponentialDelay
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
-from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
-from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
-from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
-from tidelog_projections.postgres.jit import PooledConnection
-from tidelog_projections.postgres.sparing import (
+from tidelog_postgres.address import PostgresAddress
+from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
+from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
+from tidelog_postgres.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
+from tidelog_postgres.jit import PooledConnection
+from tidelog_postgres.sparing import (
     SPARING_CONNECTIONS,
     SPARING_IDLE_SECONDS,
     StatementTurns,

@@ -13,8 +13,8 @@ import threading
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
-from tidelog_projections.errors import EmbeddedPostgresError, ProjectionUnavailable
-from tidelog_projections.postgres.embedded_server import USERS_LOCK, ServerFolder
+from tidelog_postgres.embedded_server import USERS_LOCK, ServerFolder
+from tidelog_postgres.errors import EmbeddedPostgresError, ProjectionUnavailable
 
 _PREFIX: Final = "embedded:"
 

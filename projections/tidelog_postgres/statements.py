@@ -16,7 +16,7 @@ from tidelog_events.wire import NO_TAGS, Tag, Tags
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
 Columns: TypeAlias = tuple[tuple[str, str], ...]
 """Names and types, in the order of a row's values."""

@@ -1,4 +1,4 @@
-"""Creates the schema, or upgrades an older one.
+"""Creates the schema of the log or of the projection, or upgrades an older one.
 
 The numbered files of `schema/` change tables and rows. Each runs once, in the order of their numbers, and the
 highest number is the version. `functions.sql` has the current functions, views and triggers, and runs at the
@@ -19,32 +19,30 @@ import asyncio
 import logging
 import re
 import time
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import asyncpg
 
-from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
-from tidelog_projections.postgres import holders, old_stats
-from tidelog_projections.postgres.attachments import keeping_attachments
-from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.exclusive import long_transaction
-from tidelog_projections.postgres.jit import NO_JIT
-from tidelog_projections.postgres.silence import end_silent
+from tidelog_postgres import holders
+from tidelog_postgres.attachments import keeping_attachments
+from tidelog_postgres.connection import SCHEMA
+from tidelog_postgres.errors import ProjectionRefused, SchemaTooNew
+from tidelog_postgres.exclusive import long_transaction
+from tidelog_postgres.jit import NO_JIT
+from tidelog_postgres.silence import end_silent
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog_projections.postgres.migration")
 
 _MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""
-SWAP_LOCK: Final = 0x71DE_0002
-"""Advisory lock: shared by every batch, exclusive while an upgrade or a rebuild changes the projection."""
 _LOCK_SECONDS: Final = 2
 """How long a migration waits for a lock, while others wait behind it. Autovacuum yields after a second."""
 _PAUSE_SECONDS: Final = 60
@@ -83,6 +81,8 @@ class Schema:
         functions: the file with the current functions, views and triggers.
         last_row: the last version that gets a row in `schema_version`. None gives each version a row.
         is_damaged: a query that returns true if `functions` must run again at the current version.
+        lock: an advisory lock that its writers take before any table, so none can deadlock with an upgrade.
+        around: gives the context in which the migrations run, for a connection and the earlier version.
     """
 
     name: str
@@ -90,11 +90,11 @@ class Schema:
     functions: str
     last_row: int | None = None
     is_damaged: str | None = None
+    lock: int | None = None
+    around: Callable[[Connection, int], AbstractAsyncContextManager[None]] | None = None
 
     @classmethod
-    def read(
-        cls, name: str, package: str, *, last_row: int | None = None, is_damaged: str | None = None
-    ) -> Schema:
+    def read(cls, name: str, package: str, **attributes: Any) -> Schema:
         """Read the folder `schema` of a package."""
         folder = files(package) / "schema"
         migrations: dict[int, str] = {}
@@ -105,7 +105,7 @@ class Schema:
                     raise ValueError(f"{file} has the number of another migration: give it the next free one")
                 migrations[number] = file.read_text(encoding="utf-8")
         functions = (folder / "functions.sql").read_text(encoding="utf-8")
-        return cls(name, migrations, functions, last_row, is_damaged)
+        return cls(name, migrations, functions, **attributes)
 
     @property
     def version(self) -> int:
@@ -113,15 +113,11 @@ class Schema:
         return max(self.migrations)
 
 
-PROJECTION: Final = Schema.read(SCHEMA, "tidelog_projections")
-SCHEMA_VERSION: Final = PROJECTION.version
-
-
 class _RunsWork(Protocol):
     def __call__(self, work: Callable[[Connection], Awaitable[T]], /) -> Awaitable[T]: ...
 
 
-async def upgrade(run: _RunsWork, schema: Schema = PROJECTION) -> int:
+async def upgrade(run: _RunsWork, schema: Schema) -> int:
     """Repeat `ensure_schema` while other sessions are in its way. `run` gives each try a connection.
 
     Raises:
@@ -130,9 +126,8 @@ async def upgrade(run: _RunsWork, schema: Schema = PROJECTION) -> int:
     """
 
     async def find_holders(connection: Connection) -> dict[str, str]:
-        lock = SWAP_LOCK if schema.name == SCHEMA else None
-        await end_silent(connection, lock, schema.name)
-        return await holders.of_schema(connection, schema.name, lock)
+        await end_silent(connection, schema.lock, schema.name)
+        return await holders.of_schema(connection, schema.name, schema.lock)
 
     async def attempt(connection: Connection) -> int | dict[str, str]:
         """The earlier version, or the transactions that have used the schema throughout a failed try."""
@@ -162,7 +157,7 @@ async def upgrade(run: _RunsWork, schema: Schema = PROJECTION) -> int:
     return found
 
 
-async def ensure_schema(connection: Connection, schema: Schema = PROJECTION) -> int:
+async def ensure_schema(connection: Connection, schema: Schema) -> int:
     """Try once to create or upgrade the schema of the projection or of the log. Returns its earlier version.
 
     Raises:
@@ -179,20 +174,20 @@ async def ensure_schema(connection: Connection, schema: Schema = PROJECTION) -> 
         version = await _version(connection, schema.name)
         if not await _is_current(connection, schema):
             await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
-            if schema.name == SCHEMA:  # projectors take it before any table, so none can deadlock with us
-                await connection.execute("SELECT pg_advisory_xact_lock($1)", SWAP_LOCK)
+            if schema.lock is not None:
+                await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.lock)
             await migrate(connection, schema)
     return version
 
 
-async def find_version(connection: Connection) -> int:
-    """The version of the projection's schema, even if this release does not support it. 0 if there is none.
+async def find_version(connection: Connection, schema: Schema) -> int:
+    """The version of a schema in the database, even if this release does not support it. 0 if there is none.
 
     Raises:
         ProjectionRefused: the server is older than Postgres 14, or its encoding is not UTF-8.
     """
     _check_server(connection)
-    return await _version(connection, SCHEMA)
+    return await _version(connection, schema.name)
 
 
 async def migrate(connection: Connection, schema: Schema, *, is_logged: bool = True) -> None:
@@ -202,14 +197,13 @@ async def migrate(connection: Connection, schema: Schema, *, is_logged: bool = T
     await connection.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema.name}"')
     # Otherwise a migration that fills a table from another one would silently miss rows.
     await connection.execute("SET LOCAL row_security = off")
-    has_old_stats = schema.name == SCHEMA and version in old_stats.VERSIONS
     # The log's functions include `tidelog.enqueue`.
     async with keeping_attachments(connection, (schema.name, SCHEMA), _DROPPED):
         await connection.execute(
             f"CREATE {'' if is_logged else 'UNLOGGED'} TABLE IF NOT EXISTS schema_version"
             " (version integer PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())"
         )
-        async with old_stats.keeping_queue_stats(connection) if has_old_stats else nullcontext():
+        async with schema.around(connection, version) if schema.around else nullcontext():
             for number, script in schema.migrations.items():
                 if number > version:
                     await _run(connection, script)

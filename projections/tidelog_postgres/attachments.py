@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import asyncpg
 
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_postgres.errors import ProjectionRefused
 
 if TYPE_CHECKING:
-    from tidelog_projections.postgres.connection import Connection
+    from tidelog_postgres.connection import Connection
 
-_ATTACHMENTS: Final = (files("tidelog_projections") / "sql" / "attachments.sql").read_text(encoding="utf-8")
+_ATTACHMENTS: Final = (files("tidelog_postgres") / "attachments.sql").read_text(encoding="utf-8")
 
 
 class Attachment(NamedTuple):

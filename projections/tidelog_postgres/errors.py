@@ -1,0 +1,56 @@
+"""Errors of Postgres. Messages show its address without the password.
+
+The classes are named after the projection, since users catch them there. The log converts them to its own.
+"""
+
+from __future__ import annotations
+
+from tidelog_events.errors import TidelogError
+
+
+class ProjectionError(TidelogError):
+    """Base class of the errors of the projection."""
+
+
+class ProjectionUnavailable(ProjectionError):
+    """Postgres cannot be reached or does not respond. A batch is written whole or not at all: try again."""
+
+    __module__ = "tidelog_projections.errors"  # its public name, which stored errors have
+
+
+class InvalidAddress(ProjectionUnavailable):
+    """The address of Postgres cannot be used. The message quotes nothing of it."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"The address of Postgres is invalid: {self.reason}. Correct TIDELOG_POSTGRES or TIDELOG_LOG"
+
+
+class QueryTimeout(ProjectionUnavailable):
+    """Postgres responds, but this query took too long. Others may be faster."""
+
+
+class ProjectionRefused(ProjectionError):
+    """Postgres rejected the connection or a statement.
+
+    A permission is missing, the schema was changed, or the server is too old.
+    """
+
+
+class SchemaTooNew(ProjectionError):
+    """A later release upgraded the schema, so this one must not write to it."""
+
+
+class LockLost(ProjectionError):
+    """An operator's command has lost its exclusive lock, so another process may be changing its target."""
+
+
+class InvalidQuery(ProjectionError):
+    """The limit or the cursor of a query is invalid, or Postgres refuses a query that a user has written."""
+
+
+class EmbeddedPostgresError(ProjectionError):
+    """The embedded Postgres could not be started or stopped."""
