@@ -67,6 +67,18 @@ def test_each_package_says_what_it_owns_what_it_may_use_and_where_to_start():
             assert (file.parent / start).exists(), (file, start)
 
 
+TEST_FOLDERS = {"django": "django_app"}
+"""The packages whose tests are in a folder with another name."""
+
+
+def test_each_package_has_a_folder_of_tests():
+    files = [*ROOT.glob("*/tidelog_*/__init__.py"), *ROOT.glob("services/tidelog/*/__init__.py")]
+    names = {file.parent.name.removeprefix("tidelog_") for file in files}
+    assert {"events", "postgres", "runtime"} <= names
+    folders = [ROOT / "tests" / TEST_FOLDERS.get(name, name) for name in sorted(names)]
+    assert [folder for folder in folders if not any(folder.rglob("test_*.py"))] == []
+
+
 RELEASED_LOGGERS = """
     tidelog.attempt_log tidelog.cli tidelog.client.background tidelog.client.client
     tidelog.client.exchange tidelog.client.inbox tidelog.client.sender tidelog.django tidelog.engine

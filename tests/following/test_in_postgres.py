@@ -11,7 +11,7 @@ import pytest
 from tests.following.generated import declare
 from tests.following.readers import Reader
 from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
-from tests.projections.test_attachments import role  # noqa: F401
+from tests.postgres.test_attachments import role  # noqa: F401
 from tests.providers.proxy import Link, Proxy
 
 from tidelog import App, Client, JobContext, JobPurged, Snooze, StrictContext, WaitTimeout

@@ -19,7 +19,7 @@ class Subject:
         return sorted(file for files in found.values() for file in files)
 
 
-_SWEEPER_TESTS = "tests/large_values/test_sweeper.py"
+_SWEEPER_TESTS = "tests/values/large_values/test_sweeper.py"
 _DELIVERY_TESTS = "tests/topics/test_delivery.py"
 WITH_POSTGRES = (_SWEEPER_TESTS, _DELIVERY_TESTS)
 """The only tests that get a server. They run all roles in their own process, where a mutant can act."""
@@ -39,7 +39,7 @@ SUBJECTS = {
             "services/tidelog/client/sending/encoding.py",
             "services/tidelog/roles/worker/runner/attempt_codec.py",
         ),
-        ("tests/large_values", "tests/encryption"),
+        ("tests/values/large_values", "tests/values/encryption"),
     ),
     "sweeper": Subject(
         ("services/tidelog/admin/sweeper.py", "projections/tidelog_projections/tables/large_values.py"),

@@ -7,8 +7,8 @@ import re
 from dataclasses import replace
 
 import pytest
+from tests.postgres.test_attachments import PG_DUMP, upgrade
 from tests.projections.tables import Tables
-from tests.projections.test_attachments import PG_DUMP, upgrade
 from tests.providers.postgres import create_database, drop_database
 from tests.releases.stored import RELEASES
 

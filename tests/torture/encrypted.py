@@ -10,7 +10,7 @@ from hashlib import sha256
 from typing import Final
 
 import asyncpg
-from tests.encryption import contract
+from tests.values.encryption import contract
 
 from tidelog.encryption import Encryption, Keys
 from tidelog_events.identity import QueueName

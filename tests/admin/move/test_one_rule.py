@@ -20,7 +20,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from tests.admin.move.interrupted import Run, running_fork_server
 from tests.at_work import BOUND, at_work
-from tests.log.kafka.test_replaced_topics import until
+from tests.inspection.test_replaced_topics import until
 from tests.projections.tables import Tables
 from tests.roles.engine.house import eventually
 

@@ -15,8 +15,8 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from tests.at_work import BOUND, at_work
 from tests.cli.running import Installation
+from tests.inspection.test_replaced_topics import until
 from tests.log.kafka.refuser import Api, Code, Refuser
-from tests.log.kafka.test_replaced_topics import until
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 

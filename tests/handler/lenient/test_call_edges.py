@@ -8,9 +8,9 @@ from functools import partial
 
 from tests.core import playing
 from tests.core.test_remote_parents import Partitions
-from tests.encryption.test_jobs import shop as encrypted_shop
 from tests.handler.lenient.test_call_repairs import repaired
 from tests.handler.lenient.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
+from tests.values.encryption.test_jobs import shop as encrypted_shop
 
 from tidelog import CallFailed, JobContext, Signal
 from tidelog.core.changelog import awaited_children

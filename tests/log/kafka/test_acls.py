@@ -18,8 +18,8 @@ import psycopg
 import pytest
 import typer.main
 from scripts import kafka_acls
-from tests.admin.doctor.test_transactions import held
 from tests.cli.running import SECONDS, Installation, wait_until
+from tests.inspection.test_transactions import held
 from tests.providers.kafka_authorizer import Authorizer, running_authorizer
 from tests.providers.ports import free_ports
 

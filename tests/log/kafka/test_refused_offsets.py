@@ -8,8 +8,8 @@ import pytest
 from aiokafka.conn import AIOKafkaConnection
 from tests.at_work import at_work
 from tests.core.playing import enqueue
+from tests.inspection.test_replaced_topics import until
 from tests.log.kafka.refuser import Api, Code
-from tests.log.kafka.test_replaced_topics import until
 from tests.roles.engine.house import House, eventually
 from tests.roles.observer.stage import START, Seen, Stage
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.encryption.test_jobs import MARK, NAME, log_of, shop
+from tests.values.encryption.test_jobs import MARK, NAME, log_of, shop
 
 from tidelog import JobContext
 from tidelog.encryption import KeyStoreUnavailable, MemoryKeyStore

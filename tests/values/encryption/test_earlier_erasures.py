@@ -8,9 +8,9 @@ from contextlib import closing
 import psycopg
 import pytest
 from tests.cli.running import SECONDS, Installation, wait_until
-from tests.encryption.test_key_table import BACKUP, KEY, client_of, restore, run
 from tests.releases.checkout import install
 from tests.releases.stored import Release
+from tests.values.encryption.test_key_table import BACKUP, KEY, client_of, restore, run
 
 from tidelog import App, Settings
 from tidelog.encryption import DataKeyErased, DataKeyMissing, Encryption, Keys

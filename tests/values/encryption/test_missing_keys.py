@@ -11,8 +11,8 @@ from contextlib import suppress
 
 import msgspec
 import pytest
-from tests.encryption import contract
-from tests.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
+from tests.values.encryption import contract
+from tests.values.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
 
 from tidelog import App, InvalidCommand, JobContext, NewJob, ObserverContext, Signal, outbox
 from tidelog.encryption import DataKeyErased, MemoryKeyStore

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 from rocksdict import AccessType, Options, Rdict
 from tests.cli.running import SECONDS, Installation, wait_until
-from tests.encryption import contract
+from tests.values.encryption import contract
 
 from tidelog import App, Settings, Signal, outbox
 from tidelog.cli.admin import initialise

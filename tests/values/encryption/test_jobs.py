@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from pydantic import BaseModel, SecretBytes, SecretStr, field_validator
-from tests.encryption import contract
+from tests.values.encryption import contract
 
 from tidelog import (
     App,

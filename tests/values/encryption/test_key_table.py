@@ -10,7 +10,7 @@ from pathlib import Path
 
 import asyncpg
 import pytest
-from tests.encryption import contract
+from tests.values.encryption import contract
 
 from tidelog import App, Settings
 from tidelog.cli.admin import initialise

@@ -17,8 +17,8 @@ import psycopg
 import pytest
 from tests.cli import running
 from tests.client.core_engine import until
-from tests.large_values import shop
 from tests.providers.postgres import create_database, drop_database
+from tests.values.large_values import shop
 
 from tidelog import JobPurged, Settings, StoreUnavailable, outbox
 from tidelog.client.sending.encoding import open_codec

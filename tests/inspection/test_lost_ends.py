@@ -14,7 +14,7 @@ from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import AIOKafkaAdminClient, RecordsToDelete
 from tests.at_work import BOUND, at_work
 from tests.cli.running import Installation
-from tests.log.kafka.test_replaced_topics import Operated, until
+from tests.inspection.test_replaced_topics import Operated, until
 from tests.providers.kafka_broker import JavaBroker
 
 from tidelog.admin.doctor.findings import CheckContext, Health

@@ -9,7 +9,7 @@ import threading
 from dataclasses import dataclass, field
 
 import pytest
-from tests.testing.test_chunks import add, call_twice, ends
+from tests.roles.worker.chunks.test_chunks import add, call_twice, ends
 
 from tidelog import App, GiveUp, JobContext, Retry, Snooze, TryAgain
 from tidelog.testing import Harness, WorkerSettings
