@@ -15,7 +15,7 @@ from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT, CommandRefused, ScheduleNotFound, shown
 from tidelog.handler.signature import DefinitionError
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import Backoff, unless_stopped
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import ScheduleId
 
@@ -104,16 +104,7 @@ class ScheduleSync:
 
         A schedule that an engine rejects is logged as an error, and not retried.
         """
-        work = asyncio.ensure_future(self._retry(stop))
-        stopped = asyncio.ensure_future(stop.wait())
-        try:
-            await asyncio.wait([work, stopped], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            stopped.cancel()
-            work.cancel()
-            await asyncio.wait([work])
-        if not work.cancelled():
-            work.result()
+        await unless_stopped(stop, self._retry(stop))
 
     async def _retry(self, stop: asyncio.Event) -> None:
         while True:

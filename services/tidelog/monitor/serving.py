@@ -16,6 +16,7 @@ import uvicorn
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.security.access import AccessFile, MonitorError
 from tidelog.monitor.security.signing import Signer, sign_in_link
+from tidelog.util.clock import unless_stopped
 
 if TYPE_CHECKING:
     from tidelog.admin.check.report import Application
@@ -96,11 +97,9 @@ async def serve_monitor(
 
         async def run(stop: asyncio.Event) -> None:
             serving = asyncio.ensure_future(server.serve([listener]))
-            stopped = asyncio.ensure_future(stop.wait())
             try:
-                await asyncio.wait([serving, stopped], return_when=asyncio.FIRST_COMPLETED)
+                await unless_stopped(stop, asyncio.wait([serving]))
             finally:
-                stopped.cancel()
                 app.state.streams.closed.set()
                 if owns_logging:  # it logs a traceback for each request that it cancels now
                     logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)

@@ -25,6 +25,7 @@ from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.replays import HandlerPaths
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
+from tidelog.util.clock import pause
 from tidelog.util.threads import DaemonThreads, Work
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant
@@ -265,11 +266,7 @@ class VirtualExecutor(HandlerExecutor):
                 for attempt, place in zip(busy, places, strict=True)
             ):
                 return
-            try:
-                async with asyncio.timeout(min(_CHECK_SECONDS, left)):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
+            await pause(self._wake, min(_CHECK_SECONDS, left))
             await self._run_loop()
             self._start_next_thread()  # a step that runs beside another one
         for attempt in busy:

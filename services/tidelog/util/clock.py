@@ -66,13 +66,14 @@ class PartitionClock:
         return max(min(due - self._host, 2 * due - self._halves), 0) / SECOND
 
 
-async def pause(stop: asyncio.Event, seconds: float) -> None:
-    """Wait for `seconds`, or until `stop` is set."""
+async def pause(stop: asyncio.Event, seconds: float) -> bool:
+    """Wait for `seconds`, or until `stop` is set. Returns whether the event has ended the wait."""
     try:
         async with asyncio.timeout(seconds):
             await stop.wait()
     except TimeoutError:
-        return
+        return False
+    return True
 
 
 async def unless_stopped(stop: asyncio.Event, wait: Coroutine[Any, Any, T]) -> T | None:

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Self
 
-from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import LogError, LogMoved, LogNotFound, TopicSpec
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.session import AS_OUTBOX, STATEMENT_SECONDS, channel_of
 from tidelog.log.postgres.topics import Topic
+from tidelog.util.clock import pause
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_postgres.address import shown
@@ -118,7 +118,7 @@ class Outbox:
     async def changed(self, *, timeout: float) -> bool:
         """Wait until there may be jobs to forward (True), or for `timeout` seconds (False)."""
         is_due = time.monotonic() - self._looked_at >= self._session.poll_seconds
-        return is_due or await wait_for_signal(self._signal, timeout)
+        return is_due or await pause(self._signal, timeout)
 
     async def forward(self, send: Send) -> int:
         """Pass the oldest jobs to `send`, then delete them. Returns how many there were.

@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 
 from tidelog.monitor.connections import Connections
-from tidelog.util.clock import pause
+from tidelog.util.clock import pause, unless_stopped
 from tidelog_events.errors import TidelogError
 
 _logger = logging.getLogger("tidelog.monitor.live")
@@ -135,15 +135,7 @@ class Live:
         """Wait for the interval, and then for a change, at most `IDLE_SECONDS`."""
         await pause(end, interval)
         if version == self._version and not end.is_set():
-            changed = asyncio.ensure_future(self._changed.wait())
-            ended = asyncio.ensure_future(end.wait())
-            try:
-                await asyncio.wait(
-                    [changed, ended], timeout=IDLE_SECONDS, return_when=asyncio.FIRST_COMPLETED
-                )
-            finally:
-                changed.cancel()
-                ended.cancel()
+            await unless_stopped(end, pause(self._changed, IDLE_SECONDS))
 
     async def _watch(self) -> None:
         """Increase the version whenever Postgres has processed events, or the problems have changed."""

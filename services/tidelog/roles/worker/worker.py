@@ -8,7 +8,7 @@ import logging
 import os
 import secrets
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from tidelog.client.client import Client
 from tidelog.client.sending.inbox import reply_id
@@ -22,6 +22,7 @@ from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.runner.runner import Runner
 from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
+from tidelog.util.clock import unless_stopped
 from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, WorkerId
@@ -148,10 +149,8 @@ class Worker:
         self._warn_of_small_chunks()
         self._pump.start(runner)
         finished = asyncio.wrap_future(self._pump.finished)
-        stopping = asyncio.create_task(stop.wait(), name="tidelog worker stop")
         try:
-            either: list[asyncio.Future[Any]] = [finished, stopping]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            await unless_stopped(stop, asyncio.wait([finished]))
             self.request_stop()
             await self._wait_for_end(finished, self._settings.grace_seconds)
         except asyncio.CancelledError:
@@ -166,7 +165,6 @@ class Worker:
                 )
             raise
         finally:
-            stopping.cancel()
             runner.close()
 
     def _warn_of_small_chunks(self) -> None:

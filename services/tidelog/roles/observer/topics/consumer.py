@@ -36,7 +36,7 @@ from tidelog.topics.groups import (
     followed_topics,
     follows_record,
 )
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import Backoff, unless_stopped
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact
 from tidelog.util.shell import suggest
@@ -89,14 +89,14 @@ class TopicConsumer(ABC):
     async def run(self, stop: asyncio.Event) -> None:
         """Work until `stop` is set."""
         work = asyncio.create_task(self._keep_working(stop))
-        stopped, beside = asyncio.create_task(stop.wait()), [asyncio.create_task(self._keep_following())]
+        beside = [asyncio.create_task(self._keep_following())]
         if self._using.metrics_enabled:
             beside.append(asyncio.create_task(self.metrics.keep_polling(self._log, self._group, self._topic)))
         try:
-            await asyncio.wait([work, stopped], return_when=asyncio.FIRST_COMPLETED)
+            await unless_stopped(stop, asyncio.wait([work]))
             await asyncio.wait([work], timeout=_STOP_SECONDS)
         finally:
-            for task in (work, stopped, *beside):
+            for task in (work, *beside):
                 task.cancel()
             await asyncio.wait([work, *beside])
 
