@@ -22,7 +22,7 @@ from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
 from tidelog.roles.projector.projector import Projector
 from tidelog.runtime.connections import open_projection
-from tidelog.runtime.observer_role import select_observers
+from tidelog.runtime.observer_role import open_observers, select_observers
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.worker_role import open_worker
 from tidelog.testing import WorkerSettings
@@ -146,11 +146,14 @@ class OneProcess:
             open_worker(self.app, chosen, stop, prune=False, metrics_enabled=False, give_up=print)
         )
 
-    def observer(self, observer_id):
+    @asynccontextmanager
+    async def observer(self, observer_id):
         """An observer, a source or a sink."""
-        return _running(
-            select_observers(self.app, [observer_id], BOUND, metrics_enabled=False)[observer_id]()
-        )
+        async with (
+            select_observers(self.app, [observer_id], BOUND, metrics_enabled=False) as selected,
+            _running(open_observers(self.app, selected)),
+        ):
+            yield
 
 
 @asynccontextmanager

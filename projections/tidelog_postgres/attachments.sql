@@ -1,5 +1,5 @@
 -- The relations and functions of the schemas in $1, and all that is attached to them. `Attachment` in
--- `postgres/attachments.py` describes the columns. Names in the first schema of the search path are not qualified,
+-- `attachments.py` describes the columns. Names in the first schema of the search path are not qualified,
 -- so two schemas can be compared.
 WITH relations AS (
     SELECT * FROM pg_class

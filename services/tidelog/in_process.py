@@ -78,16 +78,16 @@ async def running(
         yield client
         return
     # Only now, because clients and tests also work on systems on which the roles cannot be imported.
-    from tidelog.runtime.guest import Guest
+    from tidelog.runtime.running import RunningRoles
 
-    guest = Guest(app, settings, only_worker, port, prune_schedules, metrics)
-    async with _in_own_task(guest.open()) as client:
+    roles = RunningRoles(app, settings, only_worker, port, prune_schedules, metrics)
+    async with _in_own_task(roles.open()) as client:
         watches = _watches.setdefault(app, [])
-        watches.append(guest.watch)
+        watches.append(roles.watch)
         try:
             yield client
         finally:
-            watches.remove(guest.watch)
+            watches.remove(roles.watch)
 
 
 def health(app: App) -> ProcessHealth:

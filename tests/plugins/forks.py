@@ -17,7 +17,7 @@ from tests.providers.fork_server import ForkServer
 
 _MODULES = (
     "tidelog.cli.commands",
-    "tidelog.runtime.all_roles",
+    "tidelog.runtime.assembly",
     "tidelog.admin.move",
     "tidelog.log.kafka.log",
     "tidelog.monitor.app",

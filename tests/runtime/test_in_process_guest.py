@@ -63,13 +63,16 @@ def threads(name):
 
 
 async def hand_over(settings, engines):
-    seen, roles = set(), ("engine", "projector", "observer audit", "observer audit-shared", "worker-pump")
+    seen, roles = set(), ("engine", "projector", "worker-pump")
     async with AsyncExitStack() as first:
         await first.enter_async_context(running(shop(settings, seen)))
         async with running(second := shop(settings, seen)) as client:
             await work(client)
             await until(lambda: len(seen) == 2 and health(second).runs_jobs)
-            assert list(map(threads, roles)) == [engines, 1, 1, 1, 2]
+            assert list(map(threads, roles)) == [engines, 1, 2]
+            async with open_log(settings) as log:
+                groups = await log.groups(settings.topics.observer_groups)
+            assert [len(group.members) for group in groups] == [1, 1]
             await first.aclose()
             seen.clear()
             await work(client)

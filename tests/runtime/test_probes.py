@@ -203,16 +203,17 @@ def test_up_answers_for_each_of_its_roles_but_not_for_handlers(installation: Ins
     with ExitStack() as stack:
         up = start(stack, installation, "up", "shop:app", "--no-monitor")
         up.wait_for("/readyz", 200)
-        for thread, name in {
-            "tidelog-engine": "engine",
-            "tidelog-projector": "projector",
-            "tidelog-worker-pump": "worker",
-            "tidelog-observe-watch": "observer watch",
+        for thread, names in {
+            "tidelog-engine": ["engine"],
+            "tidelog-projector": ["projector"],
+            "tidelog-worker-pump": ["worker"],
+            "tidelog-observers": ["observer watch", "observer stuck"],
         }.items():
             with up.hanging(thread):
                 up.wait_for("/healthz", 503)
-                assert up.get("/healthz").text == f"{name} hangs\n"
-                assert up.get("/readyz").text == f"{name} is not ready\n"
+                wait_until(lambda names=names: up.get("/healthz").text.count("\n") >= len(names))
+                assert up.get("/healthz").text.splitlines() == [f"{name} hangs" for name in names]
+                assert up.get("/readyz").text.splitlines() == [f"{name} is not ready" for name in names]
             up.wait_for("/readyz", 200)
 
         release = installation.folder / "release"

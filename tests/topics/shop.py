@@ -115,7 +115,8 @@ class Shop:
     async def observing(self, *ids: str, metrics: bool = False):
         """What `tidelog observe` runs."""
         async with (
-            open_observers(select_observers(self.app, ids, 1.0, metrics_enabled=metrics)) as role,
+            select_observers(self.app, ids, 1.0, metrics_enabled=metrics) as selected,
+            open_observers(self.app, selected) as role,
             at_work(SimpleNamespace(run=role)),
         ):
             yield

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -29,7 +28,7 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.runtime.connections import open_log
-from tidelog.runtime.roles import run_when_available
+from tidelog.runtime.restarting import run_when_available
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.util.formatting import plural
 from tidelog.util.shell import suggest
@@ -56,22 +55,21 @@ async def observe(
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
     """Run the observers, sources and sinks of an application."""
-    from tidelog.roles.observer.handlers import SharedLoop
-    from tidelog.runtime.observer_role import open_in_lifespan, select_observers
+    from tidelog.runtime.observer_role import open_observers, select_observers
 
     set_up_logging(log_level or LogLevel.INFO, log_format)
     guard_logging()
     application = load_app(target)
     refuse_gevent()
-    shared = SharedLoop(asyncio.get_running_loop())
     selected = select_observers(
-        application, observer or (), grace_seconds, metrics_enabled=metrics is not None, shared=shared
+        application, observer or (), grace_seconds, metrics_enabled=metrics is not None
     )
-    if not selected:
-        raise UsageError(f"{target} has no observers. Declare one with @app.observer(…).")
-    serve_metrics(metrics, "observe")
-    async with stop_on_signals(lifeline) as stop:
-        await run_when_available(lambda: open_in_lifespan(application, selected, shared), stop)
+    async with selected as found:
+        if not found.apart and not found.sharing:
+            raise UsageError(f"{target} has no observers. Declare one with @app.observer(…).")
+        serve_metrics(metrics, "observe")
+        async with stop_on_signals(lifeline) as stop:
+            await run_when_available(lambda: open_observers(application, found), stop)
 
 
 @app.callback()

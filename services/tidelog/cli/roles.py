@@ -7,7 +7,6 @@ import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -38,11 +37,13 @@ from tidelog.cli.options import (
     parse_weights,
 )
 from tidelog.runtime.exiting import end_process
-from tidelog.runtime.roles import run_when_available
+from tidelog.runtime.restarting import run_when_available
 from tidelog.runtime.stopping import stop_on_signals
-from tidelog.runtime.supervisor import keep_running
+from tidelog.runtime.supervisor import supervise_processes
 from tidelog.runtime.usage import missing_package
 from tidelog.util.clock import pause, unless_stopped
+from tidelog.util.restarts import keep_running
+from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
@@ -222,7 +223,7 @@ async def worker(
         arguments = _command_line("worker", options)
         with metrics_of_children(metrics, "worker") as folder:
             async with stop_on_signals(lifeline) as stop:
-                await keep_running(
+                await supervise_processes(
                     arguments,
                     processes or 1,
                     stop,
@@ -294,25 +295,21 @@ async def up(
     from tidelog.cli.progress import TERMINAL
     from tidelog.roles.projector.relay import until_forwarded
     from tidelog.roles.worker.settings import WorkerLimits
-    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
+    from tidelog.runtime.assembly import Assembly
     from tidelog.runtime.monitor_role import monitor_beside
+    from tidelog.runtime.observer_role import select_observers
+    from tidelog.runtime.start_warnings import warn_of_few_connections
 
     worker_settings = _worker_settings(
-        queues,
-        weights,
-        concurrency,
-        lease_seconds,
-        grace_seconds,
-        quarantine_after,
-        prefetch,
-        max_hanging=MAX_HANGING,
+        queues, weights, concurrency, lease_seconds, grace_seconds, quarantine_after, prefetch
     )
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     metrics_enabled = serve_metrics_of_up(metrics)
-    is_up = asyncio.Event()
+    is_ready, is_up = asyncio.Event(), asyncio.Event()
+    on_ready = partial(asyncio.get_running_loop().call_soon_threadsafe, is_ready.set)
 
-    async def announce(is_ready: asyncio.Event) -> None:
+    async def announce() -> None:
         await _announce(settings, is_ready)
         is_up.set()
         for address in settings.outboxes if until_empty else ():
@@ -321,27 +318,22 @@ async def up(
     async with (
         _initialised(app, lifeline) as first_connection,
         stop_on_signals(lifeline) as stop,
-        open_all_roles(
-            app,
-            worker_settings,
-            stop,
-            prune=prune_schedules,
-            metrics_enabled=metrics_enabled,
-            give_up=_exit_at_once,
-            limits=WorkerLimits(until_empty=until_empty),
-            before_work=announce,
-        ) as run,
+        select_observers(app, (), grace_seconds, metrics_enabled=metrics_enabled) as observers,
     ):
-        await first_connection.aclose()
-        async with nullcontext() if no_monitor else monitor_beside(app, port, after=is_up, reporter=TERMINAL):
-            await run(stop)
+        roles = Assembly(app, observers, worker_settings, prune_schedules, metrics_enabled)
+        limits = WorkerLimits(until_empty=until_empty)
+        work = partial(roles.worker, stop=stop, give_up=_exit_at_once, limits=limits, before_work=announce)
+        async with roles.open_all(work, on_ready) as run, meanwhile(warn_of_few_connections(settings)):
+            await first_connection.aclose()
+            dashboard = monitor_beside(app, port, after=is_up, reporter=TERMINAL)
+            async with nullcontext() if no_monitor else dashboard:
+                await run(stop)
 
 
 async def _announce(settings: Settings, is_ready: asyncio.Event) -> None:
     """Say that Tidelog is up, as soon as a new job would run without delay."""
-    try:
-        await asyncio.wait_for(is_ready.wait(), _READY_SECONDS)
-    except TimeoutError:
+    await pause(is_ready, _READY_SECONDS)
+    if not is_ready.is_set():
         logger.info("The engine is still taking over partitions. Their jobs will run when it serves them.")
     log, postgres = map(without_password, (settings.log, settings.postgres))
     where = f"Postgres {postgres}" if log == postgres else f"log {log}, Postgres {postgres}"
@@ -379,22 +371,25 @@ async def _initialised(app: App, lifeline: int | None) -> AsyncIterator[AsyncExi
     """
     from tidelog.cli.admin import initialise
     from tidelog.log.port import LogNotMoved
-    from tidelog.runtime.all_roles import preparing
+    from tidelog.runtime.assembly import preparing
+
+    is_waiting = False
+
+    async def run() -> None:
+        await unless_stopped(stop, initialise(app.settings, is_implicit=True))  # it may wait for a backup
+
+    def wait_for_move(error: Exception, _: float) -> None:
+        nonlocal is_waiting
+        if not isinstance(error, LogNotMoved):
+            raise error
+        if not is_waiting:
+            is_waiting = True
+            logger.warning("Waiting for the move to Kafka. %s", error)
 
     async with AsyncExitStack() as stack:
         async with stop_on_signals(lifeline) as stop:
             await stack.enter_async_context(preparing(app))
-            for attempt in count():
-                try:
-                    # An upgrade may wait for a backup.
-                    await unless_stopped(stop, initialise(app.settings, is_implicit=True))
-                    break
-                except LogNotMoved as error:
-                    if not attempt:
-                        logger.warning("Waiting for the move to Kafka. %s", error)
-                await pause(stop, 1)
-                if stop.is_set():
-                    break
+            await keep_running(run, stop, wait_for_move, pauses=(1.0, 1.0))
         if stop.is_set():
             raise typer.Exit
         yield stack
@@ -422,7 +417,6 @@ def _worker_settings(
     grace_seconds: float,
     quarantine_after: float,
     prefetch: int,
-    max_hanging: int = 16,
 ) -> WorkerSettings:
     from tidelog.roles.worker.settings import WorkerSettings
 
@@ -435,6 +429,5 @@ def _worker_settings(
         lease_seconds=lease_seconds,
         grace_seconds=grace_seconds,
         quarantine_after=quarantine_after,
-        max_hanging=max_hanging,
         prefetch=prefetch,
     )

@@ -23,7 +23,7 @@ from typing import BinaryIO, Final
 import orjson
 
 from tidelog.runtime.health import RoleWatch
-from tidelog.runtime.restarting import kept_running
+from tidelog.runtime.restarting import restarting
 from tidelog.runtime.roles import OpenRole, Role
 from tidelog.util.clock import pause
 from tidelog.util.private import create_folder
@@ -150,8 +150,8 @@ class Candidate:
         _logger.info("Process %d leads on this host, and runs: %s.", os.getpid(), ", ".join(self._roles))
         self._leads = True
         try:
-            async with kept_running(readers, self._watch, must_start=must_start):
-                async with kept_running(engine, self._watch, must_start=must_start):
+            async with restarting(readers, self._watch, must_start=must_start):
+                async with restarting(engine, self._watch, must_start=must_start):
                     yield
                 self._lock.release()
         finally:

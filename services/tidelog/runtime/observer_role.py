@@ -1,15 +1,22 @@
-"""Opens the observers of an application."""
+"""Opens the observers of an application.
+
+All observers of a process read the log on one event loop, through the same connections. Their handlers run
+elsewhere, so none can block another. A source or a sink calls the application's functions on the loop that
+reads, so each has a loop of its own.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from typing import NamedTuple
 
 from tidelog.app import App
 from tidelog.client.sending.encoding import open_codec
+from tidelog.log.port import Log
 from tidelog.metrics.probes import log_responds, probed
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.roles.observer.handlers import SharedLoop
@@ -17,88 +24,113 @@ from tidelog.roles.observer.observer import Observer, ObserverSettings, run_obse
 from tidelog.roles.observer.offsets import start_offsets
 from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.runtime.connections import open_log
-from tidelog.runtime.roles import OpenRole, Role, on_own_loop, require_topics, run_roles
+from tidelog.runtime.roles import (
+    OpenRole,
+    Role,
+    on_loop,
+    on_own_loop,
+    own_loop,
+    require_topics,
+    run_roles,
+    together,
+)
 from tidelog.runtime.topic_role import check_can_run, open_source_or_sink, sources_and_sinks
-from tidelog.settings import Settings
+from tidelog.values.codec import ValueCodec
 
 logger = logging.getLogger("tidelog.cli")
 
 
-def select_observers(
-    app: App,
-    ids: Collection[str],
-    grace_seconds: float,
-    *,
-    metrics_enabled: bool,
-    shared: SharedLoop | None = None,
-) -> dict[str, OpenRole]:
-    """How to open the observers, sinks and sources with these ids, or all if there are no ids.
+class SelectedObservers(NamedTuple):
+    """How to open some observers, sources and sinks, by their names as roles.
 
-    Observers with `shared_loop` run on `shared`.
+    Attributes:
+        apart: those that do not need the application's lifespan.
+        sharing: the observers with `shared_loop`.
+        shared: their event loop. Set its state before they run.
+    """
+
+    apart: dict[str, OpenRole]
+    sharing: dict[str, OpenRole]
+    shared: SharedLoop
+
+
+@asynccontextmanager
+async def select_observers(
+    app: App, ids: Collection[str], grace_seconds: float, *, metrics_enabled: bool
+) -> AsyncIterator[SelectedObservers]:
+    """The observers, sinks and sources with these ids, or all if there are no ids. Open them in the block.
 
     Raises:
         UnknownObserver: the application does not declare one of them.
         DefinitionError: a source or a sink cannot run with these settings.
     """
-    ends = sources_and_sinks(app)
-    selected: dict[str, OpenRole] = {
-        each.observer_id: partial(
-            _open_observer,
-            app.settings,
-            each,
-            grace_seconds,
-            shared if each.shared_loop else None,
-            metrics_enabled=metrics_enabled,
-        )
-        for each in app.observers.select(ids, others=ends)
-    }
-    for name, job in ends.items():
-        if name in ids or not ids:
-            check_can_run(app, name, job)
-            selected[name] = partial(open_source_or_sink, app, name, job, metrics_enabled=metrics_enabled)
-    return selected
+    ends, found = sources_and_sinks(app), SelectedObservers({}, {}, SharedLoop(asyncio.get_running_loop()))
+    role = partial(_open_observer, _Connections(app), grace_seconds, metrics_enabled=metrics_enabled)
+    async with own_loop("tidelog-observers") as thread:
+        for each in app.observers.select(ids, others=ends):
+            group, shared = (found.sharing, found.shared) if each.shared_loop else (found.apart, None)
+            group[f"observer {each.observer_id}"] = partial(on_loop, thread, partial(role, each, shared))
+        for name, job in ends.items():
+            if name in ids or not ids:
+                check_can_run(app, name, job)
+                end = partial(open_source_or_sink, app, name, job, metrics_enabled=metrics_enabled)
+                found.apart[f"observer {name}"] = partial(on_own_loop, f"tidelog-observe-{name}", end)
+        yield found
 
 
 @asynccontextmanager
-async def open_observers(selected: Mapping[str, OpenRole]) -> AsyncIterator[Role]:
-    """Open a role that runs all of these, each on its own thread and connection."""
-    async with AsyncExitStack() as stack:
-        roles = [
-            await stack.enter_async_context(on_own_loop(f"tidelog-observe-{name}", open_role))
-            for name, open_role in selected.items()
-        ]
-
-        async def run_all(stop: asyncio.Event) -> None:
-            await asyncio.gather(*(role(stop) for role in roles))
-            await stop.wait()  # without observers, a role must still run until it is stopped
-
-        yield run_all
-
-
-@asynccontextmanager
-async def open_in_lifespan(
-    app: App, selected: Mapping[str, OpenRole], shared: SharedLoop
-) -> AsyncIterator[Role]:
-    """As `open_observers`, but within the application's lifespan if one of them has `shared_loop`."""
-    async with open_observers(selected) as observe:
-        if not any(each.shared_loop and each.observer_id in selected for each in app.observers):
+async def open_observers(app: App, observers: SelectedObservers) -> AsyncIterator[Role]:
+    """Open them as one role, within the application's lifespan if one of them has `shared_loop`."""
+    async with together(observers.apart | observers.sharing) as observe:
+        if not observers.sharing:
             yield observe
             return
         async with Lifespan(app.lifespan(app), app.registry.redact) as lifespan:
-            shared.state = lifespan.state
+            observers.shared.state = lifespan.state
             yield partial(run_roles, [observe, lifespan.run])
+
+
+class _Connections:
+    """The log and the codec of all observers. They are open while any observer is."""
+
+    def __init__(self, app: App) -> None:
+        self.settings, self._encryption = app.settings, app.encryption
+        self._opening = asyncio.Lock()
+        self._stack = AsyncExitStack()
+        self._users = 0
+
+    @asynccontextmanager
+    async def use(self) -> AsyncIterator[tuple[Log, ValueCodec]]:
+        async with self._opening:
+            if not self._users:
+                async with AsyncExitStack() as stack:
+                    log = await stack.enter_async_context(open_log(self.settings))
+                    log.expect_many_readers()
+                    self._open = (
+                        log,
+                        await stack.enter_async_context(open_codec(self._encryption, self.settings)),
+                    )
+                    self._stack = stack.pop_all()
+            self._users += 1
+        try:
+            yield self._open
+        finally:
+            self._users -= 1
+            if not self._users:
+                await self._stack.aclose()
 
 
 @asynccontextmanager
 async def _open_observer(
-    settings: Settings,
-    definition: ObserverDefinition,
+    connections: _Connections,
     grace_seconds: float,
+    definition: ObserverDefinition,
     shared: SharedLoop | None,
     *,
     metrics_enabled: bool,
 ) -> AsyncIterator[Role]:
-    async with open_log(settings) as log, open_codec(definition.encryption, settings) as codec:
+    settings = connections.settings
+    async with connections.use() as (log, codec):
         await require_topics(log, settings)
         starts = await start_offsets(log, settings.topics.transitions, definition.start)
         logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from watchfiles import Change, awatch
 
 from tidelog.runtime.supervisor import EXIT_RETIRED, KILL_SECONDS, RoleProcess
+from tidelog.util.clock import unless_stopped
 from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
 
@@ -53,14 +55,12 @@ async def run_and_reload(arguments: Sequence[str], folder: Path, stop: asyncio.E
 async def _run_until(changed: asyncio.Event, arguments: Sequence[str]) -> int:
     """Run a process until it ends or the event is set. Returns its exit code."""
     role = await RoleProcess.start(arguments)
-    waits = [asyncio.ensure_future(changed.wait()), asyncio.ensure_future(role.wait())]
     try:
-        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        await unless_stopped(changed, role.wait())
         role.request_stop()
-        await asyncio.wait(waits[1:], timeout=KILL_SECONDS)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(role.wait(), KILL_SECONDS)
     finally:
-        for wait in waits:
-            wait.cancel()
         role.request_stop(now=True)  # unlike SIGKILL, it lets `up` stop the embedded Postgres
         code = await role.end(timeout=KILL_SECONDS)
     return code

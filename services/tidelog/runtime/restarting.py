@@ -1,28 +1,82 @@
-"""Keeps roles running in a process that has no supervisor."""
+"""What happens when a role fails: a command waits for missing services, and `running` restarts any role.
+
+`supervisor.py` restarts child processes. All three use the loop in `util/restarts.py`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Final
 
+from tidelog.log.port import LogNotFound, LogNotMoved, LogUnavailable, UnknownTopic
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.roles import OpenRole
-from tidelog.util.clock import Backoff, gather, pause, unless_stopped
+from tidelog.util.clock import gather, unless_stopped
+from tidelog.util.restarts import keep_running
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
+from tidelog_postgres.errors import ProjectionUnavailable
 
 _logger: Final = logging.getLogger("tidelog")
 
-_LONGEST_PAUSE: Final = 30.0
+_REPEAT_SECONDS: Final = 30.0
+_WAIT_FOR: Final = {
+    LogNotFound: "the log",
+    LogUnavailable: "the log",
+    UnknownTopic: "the topics",
+    LogNotMoved: "the move to Kafka",
+    ProjectionUnavailable: "Postgres",
+}
+"""What to wait for after each of these errors."""
 _EFFECTS: Final = {"worker": ", so this process runs no jobs", "engine": ", so jobs and enqueues may wait"}
 
 
+async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
+    """Open a role and run it until `stop` is set. Until log, topics and Postgres are available, retry.
+
+    Raises:
+        TidelogError: waiting would not help, for example because a setting is wrong.
+    """
+    logged, logged_at = "", 0.0
+
+    async def run() -> None:
+        async with AsyncExitStack() as stack:
+            with _mute_kafka_client():
+                role = await unless_stopped(stop, stack.enter_async_context(open_role()))
+            if role is not None:
+                await role(stop)
+
+    def wait_for_service(error: Exception, _: float) -> None:
+        nonlocal logged, logged_at
+        missing = next((_WAIT_FOR[kind] for kind in type(error).__mro__ if kind in _WAIT_FOR), None)
+        if missing is None:
+            raise error
+        if missing != logged or time.monotonic() - logged_at >= _REPEAT_SECONDS:
+            logged, logged_at = missing, time.monotonic()
+            logging.getLogger("tidelog.cli").warning("Waiting for %s. %s", missing, error)
+
+    await keep_running(run, stop, wait_for_service, pauses=(0.5, 0.5))
+
+
+@contextmanager
+def _mute_kafka_client() -> Iterator[None]:
+    """aiokafka logs each failed connection as an error. We log the exception that it raises."""
+    client = logging.getLogger("aiokafka")
+    level = client.level
+    if client.getEffectiveLevel() > logging.DEBUG:
+        client.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        client.setLevel(level)
+
+
 @asynccontextmanager
-async def kept_running(
+async def restarting(
     roles: Mapping[str, OpenRole], watch: RoleWatch, *, must_start: bool = True
 ) -> AsyncIterator[None]:
     """Run roles during the block, and restart each one that fails. Raises the errors of their stop.
@@ -34,31 +88,26 @@ async def kept_running(
     are_open = asyncio.Event()
 
     async def keep(name: str) -> None:
-        backoff = Backoff(1.0, _LONGEST_PAUSE)
-        while not stop.is_set():
-            began = time.monotonic()
-            try:
-                async with AsyncExitStack() as stack:
-                    opening = stack.enter_async_context(roles[name]())
-                    # A restart may hang on the service that has made the role fail.
-                    role = await (unless_stopped(stop, opening) if name in watch.failures else opening)
-                    if role is None:
-                        return
+        async def run() -> None:
+            async with AsyncExitStack() as stack:
+                opening = stack.enter_async_context(roles[name]())
+                # A restart may hang on the service that has made the role fail.
+                role = await (unless_stopped(stop, opening) if name in watch.failures else opening)
+                if role is not None:
                     watch.failures.pop(name, None)
                     unopened.discard(name)
                     if not unopened:
                         are_open.set()
                     await role(stop)
-            except Exception as error:
-                if name in unopened or (stop.is_set() and name not in watch.failures):
-                    raise
-                if time.monotonic() - began > _LONGEST_PAUSE:
-                    backoff.reset()
-                seconds = backoff.take()
-                watch.failures[name] = str(error) if isinstance(error, TidelogError) else type(error).__name__
-                message = "Tidelog's %s has failed%s. It restarts in %.0f s."
-                _logger.exception(message, name, _EFFECTS.get(name, ""), seconds)
-                await pause(stop, seconds)
+
+        def report(error: Exception, seconds: float) -> None:
+            if name in unopened or (stop.is_set() and name not in watch.failures):
+                raise error
+            watch.failures[name] = str(error) if isinstance(error, TidelogError) else type(error).__name__
+            message = "Tidelog's %s has failed%s. It restarts in %.0f s."
+            _logger.error(message, name, _EFFECTS.get(name, ""), seconds, exc_info=error)
+
+        await keep_running(run, stop, report, pauses=(1.0, 30.0))
 
     async def keep_all() -> None:
         try:

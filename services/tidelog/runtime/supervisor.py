@@ -8,21 +8,18 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, Self
 
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import unless_stopped
+from tidelog.util.restarts import keep_running
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")
 
 READY: Final = b"+"
-_FIRST_PAUSE_SECONDS: Final = 1.0
-_MAX_PAUSE_SECONDS: Final = 60.0
-"""Backoff before a process is restarted. It is reset if the process ran for longer than the maximum."""
 KILL_SECONDS: Final = 15.0
 """Seconds between the end of the grace period and SIGKILL."""
 EXIT_RETIRED: Final = 5
@@ -39,6 +36,10 @@ class ProcessFailed(TidelogError):
     def __init__(self, role: str, code: int) -> None:
         super().__init__(f"A {role} process exited with code {code} before it was ready; see its log.")
         self.code = code
+
+
+class _ProcessEnded(Exception):
+    """A child process has crashed."""
 
 
 class RoleProcess:
@@ -166,7 +167,7 @@ def report_ready(lifeline: int | None) -> None:
             os.write(lifeline, READY)
 
 
-async def keep_running(
+async def supervise_processes(
     arguments: Sequence[str],
     count: int,
     stop: asyncio.Event,
@@ -202,19 +203,15 @@ async def keep_running(
     async def keep_one(number: int) -> None:
         metrics_file = None if metrics_folder is None else metrics_folder / str(number)
         metrics = [] if metrics_file is None else ["--metrics-file", str(metrics_file)]
-        backoff = Backoff(_FIRST_PAUSE_SECONDS, _MAX_PAUSE_SECONDS)
         was_ready = False
-        while not stop.is_set():
-            started_at = time.monotonic()
+
+        async def run() -> bool:
+            nonlocal was_ready
             role = await RoleProcess.start([*arguments, *metrics])
             watching = None if watch is None else asyncio.ensure_future(watch(role))
-            stopped = asyncio.ensure_future(stop.wait())
-            ended = asyncio.ensure_future(role.wait())
             try:
-                await asyncio.wait([stopped, ended], return_when=asyncio.FIRST_COMPLETED)
+                await unless_stopped(stop, role.wait())
             finally:
-                stopped.cancel()
-                ended.cancel()
                 role.request_stop()
                 code = await role.end(timeout=grace_seconds + KILL_SECONDS, kill_group=kill_groups)
                 if metrics_file is not None:
@@ -228,28 +225,29 @@ async def keep_running(
             for file in role.files:
                 os.close(file)
             if stop.is_set() or (may_finish and was_ready and code == 0):
-                return
+                return False
             if code >= 0 and not was_ready:
                 failed.append(code)
                 stop.set()
-                return
+                return False
             if code == EXIT_RETIRED or was_killed:
-                backoff.reset()
-                continue
-            if time.monotonic() - started_at > _MAX_PAUSE_SECONDS:
-                backoff.reset()
-            logger.error(
-                "%s (process %d) %s. Restarting it in %g s. Its jobs run again when their leases expire, "
-                "except those at their last attempt, as Django's tasks are by default. To let these survive, "
-                "set Retry(max_expiries=…).",
-                role.name,
-                role.pid,
-                f"ended with exit code {code}" if code >= 0 else f"was killed by signal {-code}",
-                backoff.seconds,
-            )
-            await backoff.pause(stop)
+                return True
+            how = f"ended with exit code {code}" if code >= 0 else f"was killed by signal {-code}"
+            raise _ProcessEnded(f"{role.name} (process {role.pid}) {how}")
+
+        await keep_running(run, stop, _report_end, pauses=(1.0, 60.0))
 
     await asyncio.gather(*(keep_one(number) for number in range(count)))
     if failed:
         # A process that ends before it is ready has failed, even with exit code 0.
         raise ProcessFailed(arguments[0], failed[0] or 1)
+
+
+def _report_end(error: Exception, seconds: float) -> None:
+    if not isinstance(error, _ProcessEnded):
+        raise error
+    logger.error(
+        "%s. Restarting it in %g s. Its jobs run again when their leases expire, except those at their last "
+        "attempt, as Django's tasks are by default. To let these survive, set Retry(max_expiries=…).",
+        *(error, seconds),
+    )

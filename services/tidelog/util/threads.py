@@ -112,6 +112,25 @@ class LoopThread(Generic[T]):
         """Run another coroutine on the loop, which must be open. A cancellation cancels it."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
+    def spawn(
+        self, work: Callable[[], Coroutine[Any, Any, None]]
+    ) -> tuple[asyncio.Future[None], Callable[[], None]]:
+        """Start more work on the loop, which must be open. Returns its end, and a function that cancels it.
+
+        Unlike with `run`, cancelled work ends only after its clean-up, and then without an error.
+        """
+        ended, tasks = Future[None](), list[asyncio.Task[None]]()
+
+        def end(task: asyncio.Task[None]) -> None:
+            fulfil(ended, lambda: None if task.cancelled() else task.result())
+
+        def begin() -> None:
+            tasks.append(self._loop.create_task(work(), context=Context()))
+            tasks[0].add_done_callback(end)
+
+        self._loop.call_soon_threadsafe(begin)
+        return asyncio.wrap_future(ended), lambda: self.call_soon(lambda: tasks[0].cancel())
+
     def cancel(self) -> None:
         """Cancel the coroutine."""
         self.call_soon(self._task.cancel)

@@ -109,6 +109,15 @@ async def test_no_append_is_missed_while_one_process_notifies_for_all(
         await steady
 
 
+async def test_a_log_of_many_readers_holds_no_connection_to_notify_for_all(log: PostgresLog) -> None:
+    await log.create_topics([TopicSpec(TP.topic, 1)])
+    (partition_id,) = (await log.find_topic(TP.topic)).partition_ids
+    calls = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'CALL%steadily%'"
+    log.expect_many_readers()
+    await log.session.notify_steadily(partition_id)
+    assert await log.session.fetch(calls, is_short=True) == []
+
+
 async def test_closing_the_log_waits_for_a_running_append(log: PostgresLog, postgres_dsn: str) -> None:
     await log.create_topics([TopicSpec(TP.topic, 1)])
     closed, other = await PostgresLog.open(postgres_dsn), await asyncpg.connect(postgres_dsn)

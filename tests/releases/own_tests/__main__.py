@@ -46,7 +46,7 @@ _PARSING = Lock()
 """`ast.parse` of Python 3.11 is not safe in threads."""
 _MODULES = (
     *("pytest", "hypothesis", "httpx", "jsonschema", "mcp", "psycopg", "sqlalchemy.ext.asyncio"),
-    *("tidelog.cli.commands", "tidelog.monitor.app", "tidelog.observer.faust", "tidelog.runtime.all_roles"),
+    *("tidelog.cli.commands", "tidelog.monitor.app", "tidelog.observer.faust", "tidelog.runtime.assembly"),
 )
 """The slowest imports of the tests. Each run of pytest is a fork of a process that has done them."""
 

@@ -18,7 +18,7 @@ from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError,
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
 from tidelog.log.postgres.topics import Topic
 from tidelog.log.standbys import share_out
-from tidelog.util.clock import Reminder
+from tidelog.util.clock import Reminder, pause
 from tidelog_events.bounds import cut_text
 
 if TYPE_CHECKING:
@@ -165,11 +165,7 @@ class PostgresMember(SignalledMember):
     async def _keep_beating(self) -> None:
         reminder, due = Reminder(), self._beat_at + HEARTBEAT_SECONDS
         while True:
-            try:
-                async with asyncio.timeout(due - time.monotonic()):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
+            await pause(self._wake, due - time.monotonic())
             self._wake.clear()
             due = time.monotonic() + HEARTBEAT_SECONDS
             try:

@@ -45,6 +45,8 @@ _AGAIN: Final = "again"
 STATEMENT_SECONDS: Final = 10.0
 _PREPARE_SECONDS: Final = 60.0
 _MAX_CONNECTIONS: Final = 8
+_CONNECTIONS_OF_MANY: Final = 5
+"""Many readers poll at the same moments, and so keep all connections in use even while they are idle."""
 _IDLE_SECONDS: Final = 20.0
 _FULL_SECONDS: Final = 5.0
 _CLOSE_SECONDS: Final = 2.0
@@ -142,6 +144,7 @@ class Session:
         self._turns = turns_if_sparing(at_once=1)
         self._size = SPARING_CONNECTIONS - (listener is not None) if self._turns else _MAX_CONNECTIONS
         self._places = asyncio.Semaphore(self._size)
+        self._has_many_readers = False
         self._listener_is_taken = False
         """Whether a statement runs on the listener. Notifications take its lock only for a moment."""
         self._connections: set[Connection] = set()
@@ -366,6 +369,11 @@ class Session:
                 raise LogError(f"Postgres at {self.address} refused: {reason}{hint}") from error
             raise OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}") from error
 
+    def expect_many_readers(self) -> None:
+        """Use fewer connections, and hold none for long. Call this while no statement runs."""
+        self._has_many_readers, self._size = True, min(self._size, _CONNECTIONS_OF_MANY)
+        self._places = asyncio.Semaphore(self._size)
+
     def hurry(self) -> None:
         """Use all connections for a moment, even if the session is sparing."""
         if self._turns is not None:
@@ -452,6 +460,8 @@ class Session:
 
     async def notify_steadily(self, partition_id: int) -> None:
         """Notify the readers of a partition for everybody who appends to it, for up to 2 s."""
+        if self._has_many_readers:  # their heartbeats would wait for the connection
+            return
         try:
             # Not on the listener, which would hear nothing meanwhile.
             async with self._places:

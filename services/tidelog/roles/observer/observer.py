@@ -24,8 +24,9 @@ from tidelog.roles.observer.handlers import Handlers, SharedLoop
 from tidelog.roles.observer.offsets import followed_topic
 from tidelog.roles.observer.partition import PartitionConsumer
 from tidelog.roles.observer.redrive import Redriver
-from tidelog.util.clock import Backoff, Clock, pause, wall_clock
+from tidelog.util.clock import Backoff, Clock, wall_clock
 from tidelog.util.formatting import listed
+from tidelog.util.restarts import keep_running
 from tidelog.util.shell import suggest
 from tidelog.values.codec import PLAIN, ValueCodec
 from tidelog_events.errors import TidelogError
@@ -75,21 +76,19 @@ async def run_observer(
 
     So a bug in Tidelog stops neither the process nor other observers. Uncommitted events are delivered again.
     """
-    while not stop.is_set():
-        try:
-            await create().run(stop)
-        except Exception:
-            _logger.exception(
-                "Observer %s failed unexpectedly. It restarts in %.0f s.", observer_id, restart_seconds
-            )
-            await pause(stop, restart_seconds)
+
+    def report(error: Exception, seconds: float) -> None:
+        message = "Observer %s failed unexpectedly. It restarts in %.0f s."
+        _logger.error(message, observer_id, seconds, exc_info=error)
+
+    await keep_running(lambda: create().run(stop), stop, report, pauses=(restart_seconds, restart_seconds))
 
 
 class Observer:
     """Runs one observer on this event loop. Its handlers run elsewhere.
 
     Args:
-        log: a connection that nothing else uses.
+        log: the connection, which other observers on this loop may use too.
         topics: the names of the installation's topics.
         definition: the declared observer.
         starts: by partition, the offset at which it starts if none is committed.

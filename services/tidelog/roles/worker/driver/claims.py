@@ -30,7 +30,7 @@ from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver_port import Outgoing
 from tidelog.roles.worker.outcomes import logger
 from tidelog.roles.worker.settings import WorkerSettings
-from tidelog.util.repeats import DOUBT_SECONDS, TIMEOUT_SECONDS
+from tidelog.util.reply_timeouts import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, CommandId, Partition, QueueName, WorkerId, partition_of

@@ -9,7 +9,7 @@ from math import inf
 
 from tidelog.roles.worker.driver_port import Outgoing
 from tidelog.roles.worker.outcomes import max_size
-from tidelog.util.repeats import DOUBT_SECONDS, TIMEOUT_SECONDS
+from tidelog.util.reply_timeouts import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog_events.commands import Outcome, Report
 from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId, partition_of, queue_of
 from tidelog_events.replies import ReportReply, RowResult

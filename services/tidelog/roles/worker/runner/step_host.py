@@ -31,7 +31,7 @@ from tidelog.roles.worker.runner.group_stop import is_group_stop
 from tidelog.roles.worker.runner.tracing import trace_failed_try
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, WithoutMessages
-from tidelog.util.repeats import TIMEOUT_SECONDS
+from tidelog.util.reply_timeouts import TIMEOUT_SECONDS
 from tidelog.util.threads import Work
 from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, StepCommand

@@ -1,0 +1,63 @@
+"""The observers of a process share few connections, and still cannot hold each other up."""
+
+from __future__ import annotations
+
+import psycopg
+from tests.cli.running import wait_until
+
+WATCHERS = """
+import time
+from pathlib import Path
+
+from tidelog import App, ObserverContext, Retry
+
+app = App()
+
+
+async def note(ctx: ObserverContext) -> None:
+    job = await ctx.job()
+    Path(f"seen-{ctx.observer_id}-{job.payload_value['name']}").touch()
+
+
+for number in range(20):
+    app.observer(f"team-{number}", states=["Succeeded"], start="beginning", shared_loop=number < 2)(note)
+
+
+@app.observer("blocks", start="beginning", timeout=3600)
+async def blocks(ctx: ObserverContext) -> None:
+    time.sleep(1_000_000)
+
+
+@app.observer("fails", start="beginning", retry=Retry(max_attempts=1_000, delays=[0.2]))
+async def fails(ctx: ObserverContext) -> None:
+    raise ValueError("by design")
+"""
+COUNT = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s AND datname = current_database()"
+
+
+def named(dsn, name):
+    return f"{dsn}{'&' if '?' in dsn else '?'}application_name={name}"
+
+
+def test_observers_share_six_connections_despite_bad_neighbours_and_get_them_back(installation, postgres_dsn):
+    (installation.folder / "watchers.py").write_text(WATCHERS, encoding="utf-8")
+    address, counts = named(postgres_dsn, "watchers"), []
+
+    def have_seen(name):
+        counts.append(database.execute(COUNT, ["watchers"]).fetchone()[0])
+        return len(list(installation.folder.glob(f"seen-*-{name}"))) == 20
+
+    with (
+        psycopg.connect(postgres_dsn, autocommit=True) as database,
+        installation.start("up", "shop:app", "--no-monitor"),
+        installation.having(log=address, postgres=address).start(
+            "observe", "watchers:app", "--grace-seconds", "0"
+        ) as watchers,
+    ):
+        installation.enqueue("greet", "greetings/ann", {"name": "ann"})
+        wait_until(lambda: have_seen("ann"))
+        assert 1 <= max(counts) <= 6
+        database.execute(COUNT.replace("count(*)", "pg_terminate_backend(pid)"), ["watchers"])
+        installation.enqueue("greet", "greetings/bob", {"name": "bob"})
+        wait_until(lambda: have_seen("bob"))
+        watchers.stop()
