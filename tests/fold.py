@@ -48,6 +48,32 @@ from tidelog_events.transitions import (
 )
 from tidelog_events.wire import Tag
 
+LEGAL_TRANSITIONS: frozenset[tuple[JobState | None, JobState]] = frozenset(
+    {
+        (None, JobState.SCHEDULED),
+        (None, JobState.AWAITING_PARENT),
+        (None, JobState.CANCELLED),
+        (JobState.AWAITING_PARENT, JobState.SCHEDULED),
+        (JobState.AWAITING_PARENT, JobState.CANCELLED),
+        (JobState.AWAITING_PARENT, JobState.DEAD_LETTERED),
+        (JobState.SCHEDULED, JobState.LEASED),
+        (JobState.SCHEDULED, JobState.CANCELLED),
+        (JobState.SCHEDULED, JobState.DEAD_LETTERED),
+        (JobState.LEASED, JobState.SUCCEEDED),
+        (JobState.LEASED, JobState.SCHEDULED),
+        (JobState.LEASED, JobState.DEAD_LETTERED),
+        (JobState.LEASED, JobState.CANCELLED),
+        (JobState.LEASED, JobState.QUARANTINED),
+        (JobState.DEAD_LETTERED, JobState.SCHEDULED),
+        (JobState.DEAD_LETTERED, JobState.AWAITING_PARENT),
+        (JobState.QUARANTINED, JobState.SCHEDULED),
+        (JobState.QUARANTINED, JobState.AWAITING_PARENT),
+        (JobState.CANCELLED, JobState.SCHEDULED),
+        (JobState.CANCELLED, JobState.AWAITING_PARENT),
+    }
+)
+"""The allowed state changes. None is the state before the job exists."""
+
 
 @dataclass(slots=True, kw_only=True)
 class Folded:

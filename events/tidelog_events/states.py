@@ -1,4 +1,4 @@
-"""The states of a job, their ordinals, and the allowed state changes (docs/contract/events.md)."""
+"""The states of a job and their ordinals (docs/contract/events.md)."""
 
 from __future__ import annotations
 
@@ -84,30 +84,3 @@ class CatchUp(StrEnum):
     """They are skipped."""
     COALESCE = "Coalesce"
     """The latest one creates a job, and the others are skipped."""
-
-
-LEGAL_TRANSITIONS: frozenset[tuple[JobState | None, JobState]] = frozenset(
-    {
-        (None, JobState.SCHEDULED),
-        (None, JobState.AWAITING_PARENT),
-        (None, JobState.CANCELLED),
-        (JobState.AWAITING_PARENT, JobState.SCHEDULED),
-        (JobState.AWAITING_PARENT, JobState.CANCELLED),
-        (JobState.AWAITING_PARENT, JobState.DEAD_LETTERED),
-        (JobState.SCHEDULED, JobState.LEASED),
-        (JobState.SCHEDULED, JobState.CANCELLED),
-        (JobState.SCHEDULED, JobState.DEAD_LETTERED),
-        (JobState.LEASED, JobState.SUCCEEDED),
-        (JobState.LEASED, JobState.SCHEDULED),
-        (JobState.LEASED, JobState.DEAD_LETTERED),
-        (JobState.LEASED, JobState.CANCELLED),
-        (JobState.LEASED, JobState.QUARANTINED),
-        (JobState.DEAD_LETTERED, JobState.SCHEDULED),
-        (JobState.DEAD_LETTERED, JobState.AWAITING_PARENT),
-        (JobState.QUARANTINED, JobState.SCHEDULED),
-        (JobState.QUARANTINED, JobState.AWAITING_PARENT),
-        (JobState.CANCELLED, JobState.SCHEDULED),
-        (JobState.CANCELLED, JobState.AWAITING_PARENT),
-    }
-)
-"""The allowed state changes. None is the state before the job exists."""

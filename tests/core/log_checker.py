@@ -13,7 +13,7 @@ import orjson
 from tests.core import order_checker
 from tests.core.schedule_checker import ScheduleChecker
 from tests.core.step_checker import LoggedSteps
-from tests.fold import Folded
+from tests.fold import LEGAL_TRANSITIONS, Folded
 from tests.torture.undos import begins_undos
 
 from tidelog.core.state.retention import Retention
@@ -31,13 +31,7 @@ from tidelog_events.identity import (
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import BatchCounts
-from tidelog_events.states import (
-    LEGAL_TRANSITIONS,
-    REQUEUEABLE_STATES,
-    WAITING_STATES,
-    DependencyMode,
-    JobState,
-)
+from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, DependencyMode, JobState
 from tidelog_events.transitions import (
     BatchClosed,
     Cancelled,

@@ -7,6 +7,7 @@ from scripts.docs_site import state_diagram
 from scripts.docs_site.pages import FOLDER, PAGES, generate
 from scripts.docs_site.tables import relations
 from tests.docs.blocks import ROOT
+from tests.fold import LEGAL_TRANSITIONS
 from tests.projections.tables import Tables
 
 from tidelog import Client, JobContext, ObserverContext, ReasonCode
@@ -14,7 +15,6 @@ from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
-from tidelog_events.states import LEGAL_TRANSITIONS
 from tidelog_events.transitions import TRANSITION_CLASSES, JobTransition
 from tidelog_projections.projection import Projection
 

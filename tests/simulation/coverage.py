@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from textwrap import fill
 
+from tests.fold import LEGAL_TRANSITIONS
 from tests.simulation.conditions import Fault
 from tests.simulation.replays import FEATURES
 from tests.simulation.sagas import SAGA_FEATURES
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
-from tidelog_events.states import LEGAL_TRANSITIONS
 from tidelog_events.steps import StepKind
 from tidelog_events.transitions import TRANSITION_CLASSES
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from tests.fold import LEGAL_TRANSITIONS
 from tests.torture.calls import call_of
 from tests.torture.encrypted import plain
 from tests.torture.jobs import RACE, SIGNAL, Kind
@@ -16,7 +17,7 @@ from tests.torture.undos import begins_undos, is_on_cancel
 
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros
-from tidelog_events.states import LEGAL_TRANSITIONS, DependencyMode, JobState
+from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.steps import FAILURE_NAME
 from tidelog_events.transitions import (
     CursorSaved,

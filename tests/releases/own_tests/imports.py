@@ -26,7 +26,7 @@ _GONE = "__import__('release_plugin').Gone()"
 @cache
 def _definitions() -> dict[str, list[str]]:
     """The modules of this tree that define each name."""
-    modules = defaultdict(list)
+    modules = defaultdict(list, LEGAL_TRANSITIONS=["tests.fold"])  # each release gets a copy of that file
     for package in PACKAGES:
         for file in sorted((ROOT / package).rglob("*.py")):
             module = ".".join(file.relative_to(ROOT / package).with_suffix("").parts)
