@@ -457,7 +457,7 @@ def _rebuild_indexes(state: PartitionState) -> None:
         state.pause_timers.set(settings.name, settings.paused_until)
     state.key_buckets.reindex()
     for schedule in state.schedules.values():
-        state.schedule_index.set_timer(schedule.schedule_id, schedule.next_due)
+        state.schedule_index.timers.set(schedule.schedule_id, schedule.next_due)
     _index_pending(state)
 
 

@@ -335,11 +335,11 @@ def _set_schedule(state: PartitionState, event: ScheduleEvent) -> None:
         raise ImpossibleEvent(f"{event.TYPE} for {schedule_id}, which does not exist")
     elif isinstance(event, ScheduleRemoved):
         del state.schedules[schedule_id]
-        state.schedule_index.set_timer(schedule_id, None)
+        state.schedule_index.timers.set(schedule_id, None)
         return
     else:
         schedule.apply(event)
-    state.schedule_index.set_timer(schedule_id, schedule.next_due)
+    state.schedule_index.timers.set(schedule_id, schedule.next_due)
 
 
 def _set_queue(state: PartitionState, event: QueueEvent) -> None:

@@ -211,7 +211,7 @@ def tick_schedules(decision: Decision, limit: int) -> None:
     if state.schedule_index.is_outdated:
         _recompute_all(decision)
     at_once = None if limit == NO_LIMIT else 1
-    while limit > 0 and (due := state.schedule_index.take_due(decision.now, at_once)):
+    while limit > 0 and (due := state.schedule_index.timers.take_due(decision.now, at_once)):
         for schedule in map(state.schedules.__getitem__, due):
             limit -= (1 + _tick(decision, schedule)) * _weight(schedule)
 

@@ -40,12 +40,13 @@ class ScheduleIndex:
         release: the release of the time zone database that every `next_due` was computed with. After an
             upgrade it differs from `zones.release` until all are recomputed.
         live: the number of jobs that have not ended, by schedule. Removed schedules are included.
+        timers: when each schedule is due next.
     """
 
     zones: ZoneDatabase = BUNDLED
     release: str | None = BUNDLED.release
     live: dict[ScheduleId, int] = field(default_factory=dict)
-    _ticks: Timers[ScheduleId] = field(default_factory=Timers)
+    timers: Timers[ScheduleId] = field(default_factory=Timers)
 
     @property
     def is_outdated(self) -> bool:
@@ -56,17 +57,9 @@ class ScheduleIndex:
         """Parse the cron expression of a schedule. Raises `NotACron` or `UnknownZone`."""
         return read_cron(schedule.cron, schedule.time_zone, self.zones)
 
-    def set_timer(self, schedule_id: ScheduleId, next_due: Instant | None) -> None:
-        """Set when a schedule is due next; None if it never is."""
-        self._ticks.set(schedule_id, next_due)
-
     def next_timer(self, now: Instant) -> Instant | None:
         """The earliest instant at which a schedule may be due."""
-        return now if self.is_outdated else self._ticks.first()
-
-    def take_due(self, now: Instant, limit: int | None) -> list[ScheduleId]:
-        """The schedules that have been due for longest, by id."""
-        return self._ticks.take_due(now, limit)
+        return now if self.is_outdated else self.timers.first()
 
     def job_changed(self, schedule_id: ScheduleId, *, was_ended: bool, is_ended: bool) -> None:
         """Count the live jobs of a schedule after one changed. For a new job, `was_ended` is True."""
