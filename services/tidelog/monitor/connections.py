@@ -25,7 +25,7 @@ from tidelog.log.port import Log, LogError
 from tidelog.metrics.probes import log_responds
 from tidelog.monitor.timelines import Timelines
 from tidelog.settings import Settings, current_project, with_edition
-from tidelog.util.clock import wall_clock
+from tidelog.util.clock import cancel_and_wait, wall_clock
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog.values.codec import CommandT, ValueCodec
 from tidelog.values.envelope import Envelope
@@ -129,9 +129,7 @@ class _Cached(Generic[T]):
 
     async def close(self) -> None:
         """Stop reading."""
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.wait([self._reading])
+        await cancel_and_wait(self._reading)
 
 
 class Connections:

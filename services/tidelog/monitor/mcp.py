@@ -12,6 +12,7 @@ from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import NOTHING, Scope
 from tidelog.monitor.security.gate import refuse, visit_of
 from tidelog.monitor.security.limits import read_body, replay
+from tidelog.util.clock import cancel_and_wait
 from tidelog_events.errors import install_hint
 
 if TYPE_CHECKING:
@@ -70,6 +71,4 @@ class McpEndpoint:
 
     async def close(self) -> None:
         """Stop the MCP server, if it was started."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await cancel_and_wait(self._task)

@@ -12,7 +12,7 @@ from starlette.responses import StreamingResponse
 
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.gate import visit_of
-from tidelog.util.clock import pause
+from tidelog.util.clock import cancel_and_wait, pause
 from tidelog.util.web_server import server_is_stopping
 
 if TYPE_CHECKING:
@@ -95,9 +95,7 @@ class EventStream(StreamingResponse):
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
+                await cancel_and_wait(*tasks)
             for task in done:
                 task.result()
             with suppress(OSError, TimeoutError):

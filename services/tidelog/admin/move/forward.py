@@ -26,7 +26,7 @@ from tidelog.log.port import (
     record_size,
 )
 from tidelog.log.scan import scan
-from tidelog.util.clock import Backoff, pause
+from tidelog.util.clock import Backoff, cancel_and_wait, pause
 from tidelog_events.codec import values_in
 from tidelog_events.jsontext import NotJson, loads
 
@@ -128,9 +128,7 @@ class _Forwarder:
             await self._source.save_forwarded(self._topics.commands, self._forwarded, seconds=_REFUSE)
             await self._source.close_commands(self._topics.commands)
         finally:
-            if returning is not None:
-                returning.cancel()
-                await asyncio.wait([returning])
+            await cancel_and_wait(returning)
             await writer.close()
 
     async def _open_new_log(self) -> None:

@@ -22,7 +22,7 @@ from tidelog.inspection.origin import current_origin
 from tidelog.log.port import Isolation, LogError, TopicPartition
 from tidelog.log.postgres.moving import Forwarded
 from tidelog.log.scan import newest_values
-from tidelog.util.clock import gather
+from tidelog.util.clock import cancel_and_wait, gather
 
 if TYPE_CHECKING:
     from tidelog.log.port import GroupDescription, Member
@@ -219,8 +219,7 @@ class _Move:
         try:
             yield
         finally:
-            extending.cancel()
-            await asyncio.wait([extending])
+            await cancel_and_wait(extending)
 
     # Observers
 

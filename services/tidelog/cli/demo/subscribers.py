@@ -15,6 +15,7 @@ from tidelog.cli.demo.fence import kafka_options
 from tidelog.demo.receipts import OBSERVER, RECEIPTS
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import Settings
+from tidelog.util.clock import cancel_and_wait
 from tidelog_projections.projection import Projection
 
 _CATCH_UP_SECONDS: Final = 30.0
@@ -88,6 +89,4 @@ async def subscribing(
     try:
         yield subscribers
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
+        await cancel_and_wait(*tasks)

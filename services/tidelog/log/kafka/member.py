@@ -21,6 +21,7 @@ from tidelog.log.kafka.contact import GroupContact
 from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group, restart_group_tasks
 from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
+from tidelog.util.clock import cancel_and_wait
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
@@ -261,9 +262,7 @@ class KafkaMember(SignalledMember):
     async def _leave(self) -> None:
         if not self._tasks:  # it never connected
             return
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.wait(self._tasks)
+        await cancel_and_wait(*self._tasks)
         await stop(self._client)
 
     def _tp(self, partition: int) -> aiokafka.TopicPartition:

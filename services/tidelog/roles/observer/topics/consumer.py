@@ -36,7 +36,7 @@ from tidelog.topics.groups import (
     followed_topics,
     follows_record,
 )
-from tidelog.util.clock import Backoff, unless_stopped
+from tidelog.util.clock import Backoff, cancel_and_wait, unless_stopped
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact
 from tidelog.util.shell import suggest
@@ -96,9 +96,7 @@ class TopicConsumer(ABC):
             await unless_stopped(stop, asyncio.wait([work]))
             await asyncio.wait([work], timeout=_STOP_SECONDS)
         finally:
-            for task in (work, *beside):
-                task.cancel()
-            await asyncio.wait([work, *beside])
+            await cancel_and_wait(work, *beside)
 
     async def prepare(self) -> str:
         """Give the group its offsets, unless it has them. Returns the id of its topic."""
