@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 import asyncpg
-from tests.log.conformance.cluster import SECONDS
+from tests.log.conformance.cluster import SECONDS, read_to_end, values
 
 from tidelog.log.port import Log, TopicPartition, TopicSpec
 from tidelog.log.postgres.log import PostgresLog
@@ -24,6 +24,12 @@ PRODUCERS = 12
 TRANSACTIONS = 30
 PARTITIONS = 3
 READERS = 3
+APPEND_WITH_GAPS = """
+SELECT tidelog_log.append(NULL, NULL, ARRAY[p.id], '{f}', '{k}', '{v}', '{NULL}'),
+    nextval('tidelog_log.record_ids_' || p.id)
+FROM tidelog_log.partitions p, generate_series(1, $1) WHERE p.partition = 0
+"""
+"""Appends so many records to partition 0, and skips an id after each, as a rollback does."""
 
 
 async def insert(connection: Connection, partition_ids: list[int], texts: list[str]) -> None:
@@ -120,3 +126,18 @@ async def test_every_reader_gets_every_committed_record_once_and_in_the_same_ord
             by_producer[value.partition("-")[0]].append(value)
         expected = {str(n): p.committed[partition] for n, p in enumerate(producers) if p.committed[partition]}
         assert by_producer == expected, f"seed {SEED}"
+
+
+async def test_many_gaps_take_little_room_and_a_late_commit_still_fills_one(
+    log: PostgresLog, postgres_dsn: str
+) -> None:
+    """Each append that is rolled back leaves a gap in the ids. They add up while nobody reads."""
+    await log.create_topics([TopicSpec("events", 1)])
+    late = await asyncpg.connect(postgres_dsn)
+    async with late.transaction():
+        await insert(late, [await late.fetchval("SELECT id FROM tidelog_log.partitions")], ["late"])
+        await log.session.fetch(APPEND_WITH_GAPS, 500)
+        assert await log.end_offset(TopicPartition("events", 0)) == 500
+    assert await late.fetchval("SELECT sum(pg_column_size(s)) FROM tidelog_log.spans s") < 500 * 200
+    await late.close()
+    assert values(await read_to_end(log, "events")) == [*["v"] * 500, "late"]

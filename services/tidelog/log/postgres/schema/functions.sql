@@ -362,14 +362,17 @@ BEGIN
         ELSIF current_setting('synchronous_commit') = 'off' THEN
             PERFORM set_config('synchronous_commit', 'on', true);
         END IF;
+        -- Only the newest span gets the gaps. Each gap begins a span, so a copy in each would take quadratic time.
         INSERT INTO spans
-        SELECT t.partition_id, t.end_offset + r.ends - r.length, t.end_offset + r.ends, r.first_id,
-               t.next_id, t.gaps, t.old_gaps, coalesce(t.old_until, pg_current_xact_id())
+        SELECT t.partition_id, t.end_offset + r.ends - r.length, t.end_offset + r.ends, r.first_id, t.next_id,
+               CASE WHEN r.is_newest THEN t.gaps ELSE '{}' END, CASE WHEN r.is_newest THEN t.old_gaps ELSE '{}' END,
+               coalesce(t.old_until, pg_current_xact_id())
         FROM unnest(new_tails, new_ranges) AS t (
             partition_id, start_offset, end_offset, first_id, next_id, gaps, old_gaps, old_until, found
         ) CROSS JOIN LATERAL (
             SELECT lower(r) AS first_id, upper(r) - lower(r) AS length,
-                   sum(upper(r) - lower(r)) OVER (ORDER BY lower(r)) AS ends
+                   sum(upper(r) - lower(r)) OVER (ORDER BY lower(r)) AS ends,
+                   lead(r) OVER (ORDER BY lower(r)) IS NULL AS is_newest
             FROM unnest(t.found) r
         ) r;
     END IF;

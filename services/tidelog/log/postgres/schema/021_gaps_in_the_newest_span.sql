@@ -1,0 +1,1 @@
+-- `publish` stores the gaps only in the newest span.
