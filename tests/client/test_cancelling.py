@@ -233,6 +233,20 @@ async def test_a_snapshot_counts_the_jobs_that_it_cannot_follow_and_a_plain_canc
         assert not live(h)
 
 
+@pytest.mark.parametrize("name", ["retrying", "failure_group"])
+async def test_a_snapshot_spares_a_job_whose_first_failure_came_after_it(name):
+    async with Harness(app) as h:
+        await h.enqueue(fails.job(), retry=Retry(delays=[60]))
+        joined = await h.enqueue(fails.job(), delay=1)
+        await h.run_due()
+        [counted] = (await h.client.jobs(retrying=True).page()).jobs
+        failing = h.client.jobs(**{name: True if name == "retrying" else counted.failure_group})
+        snapshot = (await failing.cancel(dry_run=True)).snapshot
+        await h.advance(1.5)
+        assert await cancel_in_calls(failing, snapshot=snapshot) == [1, 0, 1]
+        assert live(h) == {joined}
+
+
 async def test_a_snapshot_spares_only_the_jobs_that_a_failure_has_tagged_since():
     async with Harness(app) as h:
         await h.enqueue(fails.job(), tags=["bad"])

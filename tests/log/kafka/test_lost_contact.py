@@ -121,6 +121,20 @@ async def test_an_assignment_that_arrives_after_the_session_is_no_contact(group)
     await until(lambda: member.is_in_contact, member)
 
 
+async def test_a_heartbeat_that_is_answered_after_the_session_is_no_contact(group):
+    member, link = await group.join(session_seconds=3)
+    await until(lambda: member.is_in_contact, member)
+    link.fails_at = request_of(Api.HEARTBEAT)
+    await asyncio.wait_for(link.has_failed.wait(), SECONDS)
+    await group.until_at_most(0)
+    link.has_failed.clear()
+    link.is_up.set()
+    await asyncio.wait_for(link.has_failed.wait(), SECONDS)  # the next heartbeat follows the late response
+    assert not member.is_in_contact
+    link.restore()
+    await until(lambda: member.is_in_contact, member)
+
+
 async def test_a_commit_that_is_refused_to_an_unknown_member_ends_the_contact(group, refuser):
     member, link = await group.join()
     await until(lambda: member.is_in_contact, member)

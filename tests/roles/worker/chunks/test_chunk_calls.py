@@ -195,6 +195,12 @@ async def test_jobs_that_are_cancelled_before_a_turn_or_in_a_pause_block_nothing
         assert (service.served, len(h.jobs(state="Cancelled"))) == (served, len(cancelled))
 
 
+async def test_no_chunk_gets_a_turn_while_another_one_pauses():
+    await run(service := Service(outage=(0, 0.05)), [0, 0, 0.5, 0.5], size=2, calls=2)
+    # The first call fails after 0.1 s. The second chunk is full in the pause, and a turn is free.
+    assert service.calls == [(0, [0, 1]), (pytest.approx(1.1), [0, 1]), (pytest.approx(1.1), [2, 3])]
+
+
 async def test_a_further_call_sees_nothing_of_the_failed_one(caplog):
     sizes = []
 
