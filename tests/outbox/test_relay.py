@@ -10,9 +10,10 @@ import sys
 import asyncpg
 import pytest
 from tests.at_work import at_work
-from tests.log.conformance.cluster import SECONDS
+from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, values
 
-from tidelog.log.port import Log, LogUnavailable, TopicPartition
+from tidelog.log.port import Log, LogUnavailable, TopicPartition, TopicSpec
+from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
@@ -56,8 +57,8 @@ async def test_a_killed_relay_loses_and_doubles_nothing(
         reader = await log.reader({TopicPartition(topics.transitions, partition): 0 for partition in (0, 1)})
         async with asyncio.timeout(SECONDS), await Outbox.open(outbox_dsn, topics.commands) as outbox:
             while (await outbox.status()).jobs or sum(map(len, created.values())) < expected:
-                for record in await reader.read(max_records=1_000, timeout=0.1):
-                    event = decode_transition(record.value)
+                for found in await reader.read(max_records=1_000, timeout=0.1):
+                    event = decode_transition(found.value)
                     assert isinstance(event, Enqueued)
                     created[event.queue].append(event.job_id)
     assert created == sent
@@ -96,3 +97,25 @@ async def test_an_outbox_that_is_down_is_not_called_the_log(topics: Topics) -> N
         with pytest.raises(LogUnavailable, match=r"The outbox in Postgres .* TIDELOG_OUTBOX") as error:
             await Outbox.open(f"postgresql://127.0.0.1:{closed.getsockname()[1]}/shop", topics.commands)
     assert "TIDELOG_LOG" not in str(error.value)
+
+
+async def test_forwarding_deletes_only_the_jobs_that_it_has_sent(outbox_dsn: str, topics: Topics) -> None:
+    """The jobs beyond a batch stay, and so do the records of another topic with the same offsets."""
+    sent = []
+
+    async def send(records) -> None:
+        sent.extend(records)
+
+    async with (
+        await PostgresLog.open(outbox_dsn) as log,
+        await Outbox.open(outbox_dsn, topics.commands) as outbox,
+    ):
+        await log.create_topics([TopicSpec("other", 1)])
+        for count in (1, 1_001):  # two spans, of which only the first ends among the forwarded offsets
+            await append(log, *[record("other", "kept")] * count)
+            await read_to_end(log, "other")
+        await log.session.fetch("SELECT tidelog.enqueue('x') FROM generate_series(1, 1001)")
+        while await outbox.forward(send):
+            pass
+        assert len(set(sent)) == len(sent) == 1_001
+        assert values(await read_to_end(log, "other")) == ["kept"] * 1_002

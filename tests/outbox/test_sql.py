@@ -201,6 +201,19 @@ async def test_an_upgrade_replaces_the_function(outbox_dsn: str, topics: Topics)
     await connection.close()
 
 
+async def test_an_upgrade_spares_a_function_of_the_user_with_the_same_name(
+    outbox_dsn: str, topics: Topics
+) -> None:
+    connection = await asyncpg.connect(outbox_dsn)
+    await connection.execute(
+        "DELETE FROM tidelog_log.schema_version WHERE version > 2;"
+        " CREATE FUNCTION tidelog.enqueue(order_id integer) RETURNS text RETURN 'of the user'"
+    )
+    async with await Outbox.open(outbox_dsn, topics.commands, create=True):
+        assert await connection.fetchval("SELECT tidelog.enqueue(7)") == "of the user"
+    await connection.close()
+
+
 async def test_the_function_survives_the_projection(postgres_dsn: str) -> None:
     """Its schema is derived from the log, so a rebuild replaces it, and people may drop it."""
     topics = Topics()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -308,6 +308,42 @@ async def test_a_statement_may_outlast_the_limit_if_nobody_waits(dsn, caplog):
         proxy.rate = SLOW_LINK
         assert (await far.apply(batch_of(story.events))).sequence == story.events[-1].sequence
     assert "Ended" not in caplog.text
+
+
+async def test_only_a_silent_session_that_is_in_the_way_is_ended(dsn, postgres_dsn, tables):
+    """Each bystander differs from that session in one respect, and has been in its state for longer."""
+    take = f"pg_advisory_xact_lock_shared({versions.SWAP_LOCK})"
+    await tables.rows("CREATE TABLE public.orders ()")
+
+    async def while_computing(connection):
+        await connection.execute(f"SELECT pg_sleep({BOUND})")
+
+    async def is_there(pid, wait_event):
+        query = "SELECT FROM pg_stat_activity WHERE pid = $1 AND wait_event = $2"
+        return bool(await tables.rows(query, pid, wait_event))
+
+    async with AsyncExitStack() as stack, asyncio.timeout(BOUND):
+
+        async def hold(statement, address=dsn, moment=between_statements, wait_event="ClientRead"):
+            connection = await stack.enter_async_context(session(address))
+            await connection.execute(statement)
+            await stack.enter_async_context(frozen(connection, moment))
+            while not await is_there(connection.get_server_pid(), wait_event):
+                pass
+            return connection.get_server_pid(), wait_event
+
+        bystanders = {
+            "another database": await hold(f"BEGIN; SELECT {take}", postgres_dsn),
+            "another lock": await hold(f"BEGIN; SELECT pg_advisory_xact_lock({REBUILD_LOCK})"),
+            "another schema": await hold("BEGIN; SELECT FROM public.orders"),
+            "no transaction": await hold(f"SELECT pg_advisory_lock_shared({versions.SWAP_LOCK})"),
+            "computes": await hold(f"BEGIN; SELECT {take}", dsn, while_computing, "PgSleep"),
+            "gets rows": await hold("BEGIN; SELECT FROM tidelog.jobs", dsn, while_receiving, "ClientWrite"),
+        }
+        silent = await hold(f"BEGIN; SELECT {take}")
+        while await is_there(*silent):
+            await silence.end_silent(tables.connection, versions.SWAP_LOCK, "tidelog")
+        assert [name for name, each in bystanders.items() if not await is_there(*each)] == []
 
 
 async def test_a_role_without_the_right_to_end_a_session_waits(dsn, tables):

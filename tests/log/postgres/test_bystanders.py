@@ -1,0 +1,107 @@
+"""What the log deletes for one partition, group or installation, it keeps for all others.
+
+Each partition counts its ids and offsets from the same start, so the bystanders have those that are deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, until, values
+from tests.log.postgres.test_order import APPEND_WITH_GAPS
+
+from tidelog.log.port import Cleanup, LogError, TopicSpec
+from tidelog.log.postgres.moving import Forwarded, MovingLog
+
+HOUR = 3_600
+
+
+async def undo_finalizing(log):
+    """Until an upgrade is finalized, the log has no blocks, and is compacted in SQL."""
+    await log.session.fetch("DELETE FROM tidelog_log.schema_version WHERE version > 9")
+
+
+async def test_retention_spares_the_rows_and_blocks_of_other_topics(log):
+    await log.create_topics([TopicSpec("short", 1, retention_seconds=HOUR), TopicSpec("kept", 1)])
+    for count in (1, 9, 1):
+        for topic in ("short", "kept"):
+            await append(log, *[record(topic, "x")] * count)
+            await read_to_end(log, topic)
+    await log.clean(ahead=2 * HOUR)
+    assert await read_to_end(log, "short") == []
+    assert [each.offset for each in await read_to_end(log, "kept")] == [*range(11)]
+
+
+async def test_merging_the_spans_of_a_partition_spares_those_of_another(log):
+    await log.create_topics([TopicSpec("events", 2)])
+    await undo_finalizing(log)
+    await append(log, record("events", "kept", partition=1))
+    await log.session.fetch(APPEND_WITH_GAPS, 1_001)
+    await log.clean()
+    assert await log.session.fetch("SELECT FROM tidelog_log.progress WHERE merged_to > 0")
+    assert [each.offset for each in await read_to_end(log, "events", 0)] == [*range(1_001)]
+    assert values(await read_to_end(log, "events", 1)) == ["kept"]
+
+
+async def test_compaction_in_sql_spares_other_keys_other_partitions_and_recent_tombstones(log):
+    await log.create_topics([TopicSpec("state", 2, Cleanup.COMPACT)])
+    await undo_finalizing(log)
+    await append(log, record("state", "other", key="b"), record("state", "old"), record("state", None))
+    await append(log, *(record("state", "kept", partition=1, key=key) for key in ("key", "b", "c")))
+    for ahead, left in ((0, ["other", ""]), (2 * HOUR, ["other"])):
+        await log.clean(ahead=ahead)
+        assert values(await read_to_end(log, "state", 0)) == left
+        assert values(await read_to_end(log, "state", 1)) == ["kept"] * 3
+
+
+async def test_a_tombstone_stays_until_sql_has_compacted_its_key(log):
+    await log.create_topics([TopicSpec("state", 1, Cleanup.COMPACT)])
+    await undo_finalizing(log)
+    await append(log, record("state", "old"), record("state", None))
+    await read_to_end(log, "state")
+    # A round in the background waits for more records before it compacts.
+    await log.session.fetch("SELECT tidelog_log.clean(tidelog_log.now_ms() + $1, 100)", 2_000 * HOUR)
+    assert values(await read_to_end(log, "state")) == ["old", ""]
+
+
+async def test_cleaning_spares_the_writers_and_members_that_are_alive(log):
+    await log.create_topics([TopicSpec("events", 1)])
+    writer, member = await log.writer("engine"), await log.join("group", "events")
+    await until(lambda: member.assignment, member)
+    await log.session.fetch("UPDATE tidelog_log.writers SET used_at = used_at - interval '6 days'")
+    await log.session.fetch("SELECT tidelog_log.renew_member(id, 'quiet', 50) FROM tidelog_log.groups")
+    await log.clean()
+    await writer.append([record("events", "x")], timeout=SECONDS)
+    [group] = await log.groups("group")
+    assert len(group.members) == 2
+
+
+async def test_a_member_that_leaves_spares_the_other_members_and_groups(log):
+    await log.create_topics([TopicSpec("events", 1)])
+    members = [await log.join(name, "events") for name in ("a", "b")]
+    await until(lambda: all(each.assignment for each in members), *members)
+    # These members send no further heartbeat, which would bring back a deleted row.
+    await log.session.fetch("SELECT tidelog_log.renew_member(id, name, 50) FROM tidelog_log.groups")
+    await members[0].close()
+    assert {each.name: len(each.members) for each in await log.groups("")} == {"a": 1, "b": 2}
+
+
+async def test_the_end_of_a_pause_spares_the_pauses_of_other_moves(log, postgres_dsn):
+    await log.create_topics([TopicSpec("commands", 1)])
+    async with await MovingLog.open(postgres_dsn) as moving:
+        await moving.pause(["resumed", "paused", "moved"], seconds=HOUR)
+        await moving.leave(
+            "kafka://new:9092",
+            ["commands"],
+            ["moved"],
+            "commands",
+            {0: Forwarded(0, 0)},
+            seconds=HOUR,
+            check=lambda: asyncio.sleep(0),
+        )
+        await moving.resume(["resumed", "moved"])
+    await log.writer("resumed")
+    for name in ("paused", "moved"):
+        with pytest.raises(LogError, match="move"):
+            await log.writer(name)
