@@ -1,4 +1,4 @@
-"""The base class of Tidelog's exceptions, and the advice that errors of all three packages share."""
+"""The base class of Tidelog's exceptions, and the advice that errors of all packages share."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_postgres.address import PostgresAddress
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
-from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
+from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
 from tidelog_postgres.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 from tidelog_postgres.jit import PooledConnection
 from tidelog_postgres.sparing import (
@@ -110,7 +110,9 @@ class Postgres:
         except BaseException as error:
             pool.terminate()
             if isinstance(error, ERRORS):
-                raise _unavailable(connector.address.shown, error) from error
+                failure = _unavailable(connector.address.shown, error)
+                failure.is_refusal = is_refusal(error)
+                raise failure from error
             raise
         return cls(pool, connector, retry_seconds=retry_seconds, turns=turns)
 

@@ -20,7 +20,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 import asyncpg
 
 from tidelog_postgres.address import provided
-from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, lose, open_connection, transport_of
+from tidelog_postgres.asyncpg_driver import (
+    CLOSED_ERRORS,
+    ERRORS,
+    ConnectFailed,
+    lose,
+    open_connection,
+    transport_of,
+)
 from tidelog_postgres.errors import InvalidAddress
 from tidelog_postgres.jit import look_up_types
 from tidelog_postgres.silence import KEEPALIVES, MARK_SESSION, SILENCE_SECONDS, end_silent
@@ -75,6 +82,11 @@ def is_transient(error: Exception) -> bool:
     if isinstance(error, asyncpg.PostgresError):
         return (error.sqlstate or "").startswith(_TRANSIENT)
     return isinstance(error, OSError)
+
+
+def is_refusal(error: Exception) -> bool:
+    """Whether only another address, password or right can help."""
+    return isinstance(error, ConnectFailed | asyncpg.PostgresError) and not is_transient(error)
 
 
 class Server(NamedTuple):

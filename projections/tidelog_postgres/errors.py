@@ -16,10 +16,14 @@ class ProjectionUnavailable(ProjectionError):
     """Postgres cannot be reached or does not respond. A batch is written whole or not at all: try again."""
 
     __module__ = "tidelog_projections.errors"  # its public name, which stored errors have
+    is_refusal = False
+    """Whether the connection has failed for a reason that waiting does not change."""
 
 
 class InvalidAddress(ProjectionUnavailable):
     """The address of Postgres cannot be used. The message quotes nothing of it."""
+
+    is_refusal = True
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

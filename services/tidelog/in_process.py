@@ -40,6 +40,7 @@ class WorkerOptions(TypedDict, total=False):
 async def running(
     app: App,
     *,
+    require_log: bool = True,
     only_worker: bool = False,
     port: int | None = None,
     prune_schedules: bool = False,
@@ -59,6 +60,8 @@ async def running(
 
     Args:
         app: the application. While a test harness has it, nothing is started.
+        require_log: with False, the block begins even if the log or Postgres is away, and the roles start
+            when both are back. A refused password or a wrong setting still raises.
         only_worker: run no engine, projector or observer, and create nothing, as `tidelog worker` does.
         port: serve the dashboard on this port of 127.0.0.1. By default, no port is opened.
         prune_schedules: delete the schedules that this application has created but no longer declares.
@@ -80,7 +83,7 @@ async def running(
     # Only now, because clients and tests also work on systems on which the roles cannot be imported.
     from tidelog.runtime.running import RunningRoles
 
-    roles = RunningRoles(app, settings, only_worker, port, prune_schedules, metrics)
+    roles = RunningRoles(app, settings, require_log, only_worker, port, prune_schedules, metrics)
     async with _in_own_task(roles.open()) as client:
         watches = _watches.setdefault(app, [])
         watches.append(roles.watch)

@@ -55,7 +55,9 @@ def shop(settings, seen=None, observer="audit", **options):
 
 
 async def work(client):
-    assert (await client.wait(await client.enqueue("work"), timeout=SECONDS)).output_value == "done"
+    assert (
+        await client.wait(await client.enqueue("work", timeout=SECONDS), timeout=SECONDS)
+    ).output_value == "done"
 
 
 def threads(name):

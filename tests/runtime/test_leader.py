@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import logging
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
+import asyncpg
 import pytest
 from tests.cli.running import SECONDS
-from tests.providers.postgres import create_database, drop_database
-from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
+from tests.providers.postgres import create_database, drop_database, in_database
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, threads, until, work  # noqa: F401
+from tests.runtime.test_start_in_outage import refusing
 
-from tidelog import ReplyTimeout, SendUnconfirmed, running
+from tidelog import ReplyTimeout, SendUnconfirmed, TidelogError, health, running
+from tidelog.runtime import assembly
+from tidelog.util.together import meanwhile
 
 # ruff: noqa: F811
 
@@ -63,3 +68,141 @@ async def test_a_leader_whose_file_was_replaced_stops_its_roles_until_the_lock_i
                         await client.enqueue("work", timeout=0.5)
         await until(lambda: "leads on this host" in caplog.text)
         await work(client)
+
+
+async def test_equal_settings_that_lead_to_other_databases_have_a_leader_each(
+    settings, other_dsn, monkeypatch
+):
+    address, names = in_database(settings.log, ""), set()
+    for dsn in (settings.log, other_dsn, settings.log):
+        monkeypatch.setenv("PGDATABASE", urlsplit(dsn).path[1:])
+        async with running(shop(settings.model_copy(update={"log": address, "postgres": address}))):
+            names.update(lock_files(settings))
+    assert len(names) == 2
+
+
+async def test_a_role_that_may_not_identify_the_cluster_still_leads(settings, monkeypatch):
+    monkeypatch.setattr("tidelog.runtime.leader._CLUSTER", "SELECT 1 / 0")
+    async with running(shop(settings)) as client:
+        await work(client)
+
+
+@pytest.mark.parametrize("content", ["link", b"5\n"])
+async def test_a_strange_lock_file_harms_nothing(settings, tmp_path, monkeypatch, content):
+    monkeypatch.setattr("tidelog.runtime.lock_file._HUNG_SECONDS", 0.3)
+    async with running(shop(settings)):
+        [path] = lock_files(settings)
+    (target := tmp_path / "precious").write_bytes(b"5\n")
+    path.symlink_to(target) if content == "link" else path.hardlink_to(target)
+    with target.open("rb") as file:
+        assert content == "link" or try_lock(file)
+        async with running(shop(settings)) as client:
+            await work(client)
+    assert target.read_bytes() == b"5\n"
+
+
+class Faults:
+    """Makes a role of chosen applications fail, or do nothing while it claims to work."""
+
+    def __init__(self, monkeypatch, role):
+        self.failing, self.mute, self.working = set(), set(), set()
+        usual = getattr(assembly, f"open_{role}")
+
+        @asynccontextmanager
+        async def opened(settings, *, probe, **options):
+            async def run(stop):
+                if id(settings) in self.mute:
+                    probe.is_ready = True
+                    await stop.wait()
+                    return
+                async with usual(settings, probe=probe, **options) as real, meanwhile(real(stop)) as task:
+                    self.working.add(id(settings))
+                    try:
+                        while id(settings) not in self.failing and not task.done():  # noqa: ASYNC110
+                            await asyncio.sleep(0.02)
+                    finally:
+                        self.working.discard(id(settings))
+                if id(settings) in self.failing:
+                    raise TidelogError("too many open files")
+
+            yield run
+
+        monkeypatch.setattr(assembly, f"open_{role}", opened)
+
+
+@pytest.fixture
+def apps(settings, monkeypatch):
+    """Three processes of one host, which lose their patience sooner."""
+    monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 1.0)
+    monkeypatch.setattr("tidelog.runtime.leader._CALM_SECONDS", 1.0)
+    return [shop(settings.model_copy()) for _ in range(3)]
+
+
+@pytest.mark.parametrize("role", ["engine", "projector"])
+async def test_one_process_stands_in_for_a_failing_leader_and_steps_back(apps, monkeypatch, role):
+    faults, (leader, *followers) = Faults(monkeypatch, role), apps
+    async with running(leader), running(followers[0]), running(followers[1]) as client:
+        faults.failing.add(id(leader.settings))
+        await until(lambda: faults.working - {id(leader.settings)})
+        await work(client)
+        await until(lambda: not any(health(each).problems for each in followers))
+        await until(lambda: role in health(leader).problems)
+        assert threads("projector") <= 2
+        faults.failing.clear()
+        await until(lambda: faults.working == {id(leader.settings)})
+        await work(client)
+
+
+async def test_health_is_not_green_without_an_answer_and_a_deputy_gives_one(apps, monkeypatch):
+    faults, (leader, follower, _) = Faults(monkeypatch, "engine"), apps
+    faults.mute.add(id(leader.settings))
+    async with running(leader):
+        await until(lambda: "worker" not in health(leader).problems)
+        await until(lambda: health(leader).problems == {"engine": "No engine answers the worker."})
+        monkeypatch.setattr("tidelog.runtime.leader._CALM_SECONDS", 10 * SECONDS)
+        async with running(follower) as client:
+            await until(lambda: health(follower).runs_jobs)
+            assert faults.working == {id(follower.settings)}
+            await work(client)
+
+
+async def test_an_idle_process_notices_that_the_engines_have_fallen_silent(apps, monkeypatch):
+    monkeypatch.setattr("tidelog.roles.worker.pings._QUIET_SECONDS", 0.2)
+    monkeypatch.setattr("tidelog.runtime.running._SILENT_SECONDS", 0.5)
+    app = apps[0]
+    async with running(app), asyncpg.create_pool(app.settings.log, min_size=1) as pool:
+        await until(lambda: health(app).runs_jobs)
+        async with pool.acquire() as connection, connection.transaction():
+            await connection.execute("LOCK tidelog_log.writers")
+            await until(lambda: health(app).problems.get("engine") == "No engine answers the worker.")
+        await until(lambda: health(app).runs_jobs)
+
+
+async def test_a_fault_of_all_processes_starts_only_one_deputy(apps, monkeypatch, caplog):
+    faults = Faults(monkeypatch, "projector")
+    faults.failing.update(id(each.settings) for each in apps)
+    async with running(apps[0]), running(apps[1]), running(apps[2]) as client:
+        await until(lambda: caplog.text.count("It restarts in 2 s") >= 2)
+        await client.enqueue("work", timeout=SECONDS)
+        assert caplog.text.count("runs its roles too") == 1
+
+
+async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, caplog):
+    monkeypatch.setattr("tidelog.metrics.probes._CHECK_SECONDS", 0.5)
+    monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 10 * SECONDS)
+    async with running(apps[0]), running(apps[1]), asyncpg.create_pool(postgres_server, min_size=1) as pool:
+        async with refusing(postgres_server, dsn := apps[0].settings.log):
+            ending = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = $1"
+            await pool.execute(ending, urlsplit(dsn).path[1:])
+            await until(
+                lambda: all(
+                    "not currently accepting" in str(health(each).problems.get(role))
+                    for each in apps[:2]
+                    for role in ("worker", "engine")
+                )
+            )
+            with monkeypatch.context() as impatient:
+                impatient.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 0)
+                [path], lines = lock_files(apps[0].settings), set()
+                await until(lambda: lines.add(path.read_bytes()) or len(lines) > 2)  # many polls have passed
+        assert "runs its roles too" not in caplog.text

@@ -20,6 +20,7 @@ from tidelog.client.methods.schedules import ScheduleMethods
 from tidelog.client.methods.signalling import SignalMethods
 from tidelog.client.methods.workflows import WorkflowMethods
 from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
+from tidelog.client.sending.connecting import Connecting
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.exchange import Exchange
 from tidelog.client.waiting import wait_in_thread
@@ -106,7 +107,7 @@ class Client(
     async def using(
         cls,
         exchange: Exchange,
-        partitions: int,
+        partitions: int | Connecting,
         *,
         projection: ProjectionOpener | None = None,
         encryption: Encryption | None = None,
@@ -117,7 +118,7 @@ class Client(
 
         Args:
             exchange: its connection to the log. The client closes it.
-            partitions: the number of partitions of the commands topic.
+            partitions: the number of partitions of the commands topic, or the connection that will tell it.
             projection, encryption, key_store, large_values: as for `open`.
         """
         postgres = LazyProjection(projection, exchange.written)

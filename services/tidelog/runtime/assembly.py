@@ -55,10 +55,10 @@ class Assembly:
     prune: bool
     metrics_enabled: bool
 
-    def projector(self) -> AbstractAsyncContextManager[Role]:
+    def projector(self, probe: Probe | None = None) -> AbstractAsyncContextManager[Role]:
         """Open the projector on its own event loop."""
         role = partial(open_projector, self.app.settings, metrics_enabled=self.metrics_enabled)
-        return on_own_loop("tidelog-projector", role)
+        return on_own_loop("tidelog-projector", partial(role, probe=probe))
 
     def engine(
         self, probe: Probe | None = None, on_ready: Callable[[], object] | None = None

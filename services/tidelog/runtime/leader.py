@@ -3,118 +3,110 @@
 Leading saves connections, and guards nothing: consumer groups and the fence make any number of leaders safe.
 So a process that cannot use the lock file simply leads.
 
-The leader locks a file, which the kernel frees when the process ends. It keeps writing the problems of its
-roles into that file. If the file stays the same, the leader hangs, or a forked child has inherited its lock.
-Another process then replaces the file, and the old leader stops its roles when it notices that.
+While the leader is alive but does not work, one other process runs the roles too, the *deputy*. It holds a
+second lock file, so a fault that all processes share starts the roles only twice. Its own worker must reach
+the log, so an outage of the log starts no deputy at all.
 """
 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import logging
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from math import inf
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
-import orjson
-
+from tidelog.app import App
+from tidelog.metrics.probes import Probe
+from tidelog.roles.worker.pings import PingingProbe
 from tidelog.runtime.health import RoleWatch
+from tidelog.runtime.lock_file import LockFile
 from tidelog.runtime.restarting import restarting
-from tidelog.runtime.roles import OpenRole, Role
+from tidelog.runtime.roles import OpenRole, Role, on_own_loop
+from tidelog.settings import Settings
 from tidelog.util.clock import pause
-from tidelog.util.private import create_folder
 from tidelog.util.together import meanwhile
+from tidelog_events.errors import TidelogError
+from tidelog_projections.projection import Projection
 
 _logger: Final = logging.getLogger("tidelog")
 
 _POLL_SECONDS: Final = 0.1
-_HUNG_SECONDS: Final = 10.0
-"""By then, the consumer groups have given up on the leader too."""
+_PATIENCE_SECONDS: Final = 10.0
+"""How long the leader may be out of order before a deputy starts."""
+_CALM_SECONDS: Final = 30.0
+"""How long a deputy stays after it was last needed."""
+_CLUSTER: Final = "SELECT system_identifier, current_database() FROM pg_control_system()"
 
 
-class _LockFile:
-    """`problems` are those that another leader has written. They are None until it has opened its roles."""
+async def databases_of(settings: Settings) -> list[object]:
+    """Identify the databases of an installation. Equal settings may lead to others in another process."""
+    found: list[object] = []
+    for address in sorted({settings.postgres, *([] if settings.kafka else [settings.log])}):
+        async with await Projection.connect(address) as tables:
+            found.append(tables.address)  # with what libpq's variables and the service file have added
+            with suppress(TidelogError):  # an administrator may have revoked the function
+                found += (await tables.read(lambda connection: connection.fetch(_CLUSTER)))[0]
+    return found
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file: BinaryIO | None = None
-        self._seen, self._seen_at = b"", time.monotonic()
-        self.problems: dict[str, str] | None = None
 
-    def hold(self) -> bool:
-        """Keep the lock or try to take it. Returns whether this process should lead."""
-        if self._is_current():
-            return True
-        self.release()
+@dataclass(frozen=True, slots=True)
+class Election:
+    """A process that takes part. `watch` gets the problems of the roles, wherever they run."""
+
+    app: App
+    databases: list[object]
+    worker: PingingProbe
+    watch: RoleWatch
+
+    @asynccontextmanager
+    async def open(
+        self, roles: Mapping[str, OpenRole], engine: Probe | None = None, projector: Probe | None = None
+    ) -> AsyncIterator[Role]:
+        """Only processes with the same application, roles, settings and databases stand in for each other."""
+        settings = self.app.settings
+        values = [each for each in settings if isinstance(each[1], str | int | float | tuple)]
+        name = sha256(repr((self.app.name, sorted(roles), values, self.databases)).encode()).hexdigest()[:12]
+        candidate = _Candidate(Path(settings.store), name, roles, self.worker, engine, projector)
+        self.watch.others.append(candidate.problems)
         try:
-            if not self._path.parent.is_dir():
-                create_folder(self._path.parent)
-            file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                self._follow(file.readline())
-                return False
-            else:
-                self._file = file
-                file.truncate()
-            finally:
-                if self._file is None:
-                    file.close()
-        except OSError as error:
-            _logger.debug("This process leads, because it cannot use %s: %s", self._path, error)
-        return True
-
-    def write(self, problems: Mapping[str, str] | None) -> None:
-        """Show that the leader is alive."""
-        if self._file is not None:
-            try:
-                os.pwrite(self._file.fileno(), orjson.dumps([time.monotonic(), problems]) + b"\n", 0)
-            except OSError:  # on a full disk, the others would replace this leader again and again
-                self.release()
-
-    def release(self) -> None:
-        """Let another process lead."""
-        if self._file is not None:
-            with suppress(OSError), self._file:
-                if self._is_current():
-                    self._path.unlink()
-            self._file = None
-
-    def _is_current(self) -> bool:
-        with suppress(OSError):
-            return self._file is not None and os.path.samestat(
-                os.fstat(self._file.fileno()), self._path.stat()
-            )
-        return False
-
-    def _follow(self, line: bytes) -> None:
-        if line != self._seen:
-            self._seen, self._seen_at = line, time.monotonic()
-            with suppress(ValueError):  # it is being written
-                self.problems = orjson.loads(line)[1]
-        elif time.monotonic() - self._seen_at > _HUNG_SECONDS:
-            _logger.warning("The process that leads Tidelog on this host hangs, so another one takes over.")
-            self._seen_at = time.monotonic()
-            self._path.unlink(missing_ok=True)
+            async with on_own_loop("tidelog-leader", candidate.open) as run:
+                yield run
+        finally:
+            self.watch.others.remove(candidate.problems)
 
 
-class Candidate:
-    """A process that runs roles while it has a lock file. `watch` has the probes of these roles."""
+class _Candidate:
+    """Runs roles while it has a lock file. `engine` and `projector` are the probes of those among them."""
 
-    def __init__(self, path: Path, roles: Mapping[str, OpenRole], watch: RoleWatch) -> None:
-        self._lock = _LockFile(path)
-        self._roles = roles
-        self._watch = watch
+    def __init__(
+        self,
+        folder: Path,
+        name: str,
+        roles: Mapping[str, OpenRole],
+        worker: PingingProbe,
+        engine: Probe | None,
+        projector: Probe | None,
+    ) -> None:
+        self._lock, self._deputy = LockFile(folder / f"leader.{name}"), LockFile(folder / f"deputy.{name}")
+        self._roles, self._worker = roles, worker
+        self._watch = RoleWatch([engine] if engine else [])
+        # `health` does not name a projector that waits for Postgres, but a deputy may be able to reach it.
+        self._probes = [probe for probe in (engine, projector) if probe] or [worker]
         self._leads = self._has_started = False
+        self._content_at, self._needed_at = time.monotonic(), -inf
 
     def problems(self) -> Mapping[str, str]:
         """The problems of the roles, wherever they run. Thread-safe."""
-        return self._watch.problems() if self._leads else self._lock.problems or {}
+        if self._leads:
+            return self._watch.problems()
+        return {} if self._wants_deputy and self._deputy.works else self._lock.problems or {}
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Role]:
@@ -125,7 +117,7 @@ class Candidate:
         async with meanwhile(self._keep_writing()), AsyncExitStack() as term:
 
             async def check() -> None:
-                if not self._lock.hold():
+                if not self._should_lead():
                     await term.aclose()
                 elif not self._leads:
                     await term.enter_async_context(self._leading())
@@ -142,24 +134,51 @@ class Candidate:
             self._has_started = True
             yield run
 
+    def _should_lead(self) -> bool:
+        if self._lock.hold():
+            self._deputy.release()
+            return True
+        now = time.monotonic()
+        is_answered = "engine" not in self._roles or self._worker.asked_at == inf
+        if self._worker.problem or (self._lock.works and is_answered):
+            self._content_at = now
+        if now - self._content_at > _PATIENCE_SECONDS:
+            self._needed_at = now
+        return self._wants_deputy and self._deputy.hold()
+
+    @property
+    def _wants_deputy(self) -> bool:
+        return not self._worker.problem and time.monotonic() - self._needed_at < _CALM_SECONDS
+
     @asynccontextmanager
     async def _leading(self) -> AsyncIterator[None]:
         """The successor starts when the engine has stopped, so it finds the engine's stores unlocked."""
         readers, must_start = dict(self._roles), not self._has_started
         engine = {"engine": readers.pop("engine")} if "engine" in readers else {}
         _logger.info("Process %d leads on this host, and runs: %s.", os.getpid(), ", ".join(self._roles))
+        if self._wants_deputy:
+            _logger.warning(
+                "Tidelog's leader on this host does not work, so this process runs its roles too."
+            )
         self._leads = True
         try:
             async with restarting(readers, self._watch, must_start=must_start):
                 async with restarting(engine, self._watch, must_start=must_start):
                     yield
-                self._lock.release()
+                self._release()
         finally:
-            self._lock.release()
+            self._release()
             self._leads = False
+
+    def _release(self) -> None:
+        self._lock.release()
+        self._deputy.release()
 
     async def _keep_writing(self) -> None:
         while True:
             if self._leads and not any(probe.hangs for probe in self._watch.probes):
-                self._lock.write(self.problems() if self._has_started else None)
+                problems = self.problems() if self._has_started else None
+                works = not problems and not any(probe.problem for probe in self._probes)
+                for file in (self._lock, self._deputy):
+                    file.write(problems, works=works)
             await asyncio.sleep(4 * _POLL_SECONDS)

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 from tidelog.client.sending.encoding import open_codec
-from tidelog.metrics.probes import log_responds, probed
+from tidelog.metrics.probes import Probe, log_responds, probed
 from tidelog.roles.projector.projector import Projector
 from tidelog.roles.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
 from tidelog.util.clock import gather
+from tidelog.util.together import meanwhile
 from tidelog_postgres.address import is_postgres
 from tidelog_postgres.embedded import require_server
 
@@ -23,9 +24,13 @@ logger = logging.getLogger("tidelog.cli")
 
 
 @asynccontextmanager
-async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncIterator[Role]:
-    """Open a projector. It creates or upgrades the schema of the tables."""
+async def open_projector(
+    settings: Settings, *, metrics_enabled: bool, probe: Probe | None = None
+) -> AsyncIterator[Role]:
+    """Open a projector. It creates or upgrades the schema of the tables.
 
+    `probe` learns whether it is at work, even without metrics.
+    """
     async with open_log(settings) as log:
         require_server(settings.postgres)  # only `up` and `init` create one
         async with open_projection(settings, create=True) as projection, open_codec(None, settings) as codec:
@@ -48,8 +53,13 @@ async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncI
 
                 roles.append(Sweeper(log, projection, codec.large).run)
 
+            async def is_ready() -> bool:
+                await projection.positions()
+                return projecting.has_joined and await log_responds(log, settings.topics)
+
             async def run(stop: asyncio.Event) -> None:
-                await gather(role(stop) for role in roles)
+                async with nullcontext() if probe is None else meanwhile(probe.run(is_ready)):
+                    await gather(role(stop) for role in roles)
 
             if not metrics_enabled:
                 yield run
@@ -57,10 +67,6 @@ async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncI
             from tidelog.metrics.definitions import EVENTS_BEHIND
             from tidelog.metrics.serving import read_unread, reading
             from tidelog.roles.projector.metrics import read_projector
-
-            async def is_ready() -> bool:
-                await projection.positions()
-                return projecting.has_joined and await log_responds(log, settings.topics)
 
             with reading(
                 partial(read_projector, projecting),

@@ -12,10 +12,11 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Final
 
+from tidelog.log.address import is_outage
 from tidelog.log.port import LogNotFound, LogNotMoved, LogUnavailable, UnknownTopic
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.roles import OpenRole
-from tidelog.util.clock import gather, unless_stopped
+from tidelog.util.clock import Reminder, gather, unless_stopped
 from tidelog.util.restarts import keep_running
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
@@ -23,6 +24,7 @@ from tidelog_postgres.errors import ProjectionUnavailable
 
 _logger: Final = logging.getLogger("tidelog")
 
+_RETRY_SECONDS: Final = 0.5
 _REPEAT_SECONDS: Final = 30.0
 _WAIT_FOR: Final = {
     LogNotFound: "the log",
@@ -59,7 +61,7 @@ async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
             logged, logged_at = missing, time.monotonic()
             logging.getLogger("tidelog.cli").warning("Waiting for %s. %s", missing, error)
 
-    await keep_running(run, stop, wait_for_service, pauses=(0.5, 0.5))
+    await keep_running(run, stop, wait_for_service, pauses=(_RETRY_SECONDS, _RETRY_SECONDS))
 
 
 @contextmanager
@@ -77,17 +79,25 @@ def _mute_kafka_client() -> Iterator[None]:
 
 @asynccontextmanager
 async def restarting(
-    roles: Mapping[str, OpenRole], watch: RoleWatch, *, must_start: bool = True
+    roles: Mapping[str, OpenRole], watch: RoleWatch, *, must_start: bool = True, may_wait: bool = False
 ) -> AsyncIterator[None]:
     """Run roles during the block, and restart each one that fails. Raises the errors of their stop.
 
-    With `must_start`, the block begins when all are open, and an error before that is raised.
+    With `must_start`, the block begins when all are open, and an error before that is raised. With
+    `may_wait`, a role that meets an outage counts as open, and starts when the service is back.
     An exception in the block stops them without a grace time.
     """
     stop, unopened = asyncio.Event(), set(roles if must_start else ())
     are_open = asyncio.Event()
 
     async def keep(name: str) -> None:
+        reminder = Reminder()
+
+        def settle() -> None:
+            unopened.discard(name)
+            if not unopened:
+                are_open.set()
+
         async def run() -> None:
             async with AsyncExitStack() as stack:
                 opening = stack.enter_async_context(roles[name]())
@@ -95,17 +105,23 @@ async def restarting(
                 role = await (unless_stopped(stop, opening) if name in watch.failures else opening)
                 if role is not None:
                     watch.failures.pop(name, None)
-                    unopened.discard(name)
-                    if not unopened:
-                        are_open.set()
+                    settle()
                     await role(stop)
 
-        def report(error: Exception, seconds: float) -> None:
+        def report(error: Exception, seconds: float) -> float | None:
+            if may_wait and is_outage(error):
+                settle()
             if name in unopened or (stop.is_set() and name not in watch.failures):
                 raise error
             watch.failures[name] = str(error) if isinstance(error, TidelogError) else type(error).__name__
+            if is_outage(error):
+                _logger.log(
+                    reminder.log_level, "Tidelog's %s waits%s. %s", name, _EFFECTS.get(name, ""), error
+                )
+                return _RETRY_SECONDS
             message = "Tidelog's %s has failed%s. It restarts in %.0f s."
             _logger.error(message, name, _EFFECTS.get(name, ""), seconds, exc_info=error)
+            return None
 
         await keep_running(run, stop, report, pauses=(1.0, 30.0))
 

@@ -4,36 +4,42 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from hashlib import sha256
-from pathlib import Path
+from math import inf
 from typing import Final
 
-from tidelog.app import App
+from tidelog.app import App, answer_seconds, connecting_client
 from tidelog.client.client import Client
+from tidelog.log.port import LogNotFound, LogUnavailable
 from tidelog.metrics.probes import Probe
 from tidelog.roles.observer.handlers import SharedLoop
+from tidelog.roles.worker.pings import PingingProbe
 from tidelog.roles.worker.runner.group_stop import watch_for_stop
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.assembly import Assembly, preparing
+from tidelog.runtime.connections import open_log
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.initialising import initialise
-from tidelog.runtime.leader import Candidate
+from tidelog.runtime.leader import Election, databases_of
 from tidelog.runtime.monitor_role import monitor_beside
 from tidelog.runtime.observer_role import SelectedObservers, select_observers
 from tidelog.runtime.restarting import restarting
-from tidelog.runtime.roles import OpenRole, Role, on_own_loop, together
+from tidelog.runtime.roles import OpenRole, Role, run_roles, together
 from tidelog.runtime.running_metrics import collecting_metrics
 from tidelog.runtime.start_warnings import warn_of_few_connections, warn_of_missing_observers
 from tidelog.runtime.stopping import StopRequest
-from tidelog.settings import current_project
+from tidelog.settings import Settings, current_project
 from tidelog.util.together import meanwhile
 from tidelog_postgres.sparing import sparing_connections
 
 _logger: Final = logging.getLogger("tidelog")
+
+_SILENT_SECONDS: Final = 5.0
+"""How long a ping may wait for its answer before `health` names the engine."""
 
 
 @dataclass(slots=True)
@@ -42,6 +48,7 @@ class RunningRoles:
 
     app: App
     worker_settings: WorkerSettings
+    require_log: bool
     only_worker: bool
     port: int | None
     prune: bool
@@ -51,65 +58,96 @@ class RunningRoles:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Client]:
         """Run the roles, each of which restarts alone."""
-        app, probe, is_ending = self.app, Probe("worker"), asyncio.Event()
-        grace_seconds, metrics = self.worker_settings.grace_seconds, bool(self.metrics)
-        self.watch.probes.append(probe)
+        app, is_ending = self.app, asyncio.Event()
         await _complete(app)
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
-            if metrics:
+            if self.metrics:
                 await enter(collecting_metrics(self.metrics, self.watch))
+            stack.enter_context(watch_for_stop(is_ending.is_set))
+            closed_last = await enter(AsyncExitStack())
+            await enter(restarting({"worker": self._start}, self.watch, may_wait=not self.require_log))
+            closed_last.enter_context(sparing_connections())
+            is_away = bool(self.watch.failures)
+            client = (
+                connecting_client(app, checks=False) if is_away else app.client(require_log=self.require_log)
+            )
+            yield await closed_last.enter_async_context(client)
+            is_ending.set()
+
+    @asynccontextmanager
+    async def _start(self) -> AsyncIterator[Role]:
+        """Create the installation, and start all roles. They run until the end of the block."""
+        app, watch, probe = (
+            self.app,
+            RoleWatch(),
+            Probe("worker") if self.only_worker else PingingProbe("worker"),
+        )
+        grace_seconds, metrics = self.worker_settings.grace_seconds, bool(self.metrics)
+        watch.probes.append(probe)
+        self.watch.others[:] = [watch.problems]
+        if not self.require_log and not self.watch.failures:
+            await _require_answer(app.settings)
+        async with AsyncExitStack() as stack:
+            enter = stack.enter_async_context
             if self.only_worker:
                 observers = SelectedObservers({}, {}, SharedLoop(asyncio.get_running_loop()))
+                await enter(meanwhile(warn_of_missing_observers(app)))
             else:
                 await enter(preparing(app))
                 await initialise(app.settings, is_implicit=True)
                 observers = await enter(select_observers(app, (), grace_seconds, metrics_enabled=metrics))
             roles = Assembly(app, observers, self.worker_settings, self.prune, metrics)
             stack.enter_context(sparing_connections())
-            client = await enter(app.client())
-            if self.only_worker:
-                await enter(meanwhile(warn_of_missing_observers(app)))
-            else:
-                for group in self._servers(roles):
-                    await enter(restarting(group, self.watch))
+            sharing: OpenRole = partial(together, {})
+            if isinstance(probe, PingingProbe):
+                watch.others.append(partial(_silence, probe))
+                election = Election(app, await databases_of(app.settings), probe, watch)
+                for group in _servers(roles, election):
+                    await enter(restarting(group, watch))
+                if observers.sharing:
+                    sharing = partial(election.open, observers.sharing)
             if self.port is not None:
                 await enter(monitor_beside(app, self.port, owns_logging=False))
-            stack.enter_context(watch_for_stop(is_ending.is_set))
-            sharing = partial(self._open_candidate if observers.sharing else together, observers.sharing)
-            worker = partial(roles.worker, sharing, StopRequest(), probe=probe)
-            await enter(restarting({"worker": worker}, self.watch))
+            await enter(
+                restarting({"worker": partial(roles.worker, sharing, StopRequest(), probe=probe)}, watch)
+            )
             await enter(meanwhile(warn_of_few_connections(app.settings, only_log=self.only_worker)))
-            yield client
-            is_ending.set()
+            yield partial(run_roles, [])
 
-    def _servers(self, roles: Assembly) -> list[dict[str, OpenRole]]:
-        """The roles that do not need the application's lifespan, in the order of their start.
 
-        On Kafka, each process has an engine. It needs no connection to Postgres there, and a group that has
-        lost its last member would make the successor wait for `group.initial.rebalance.delay.ms`.
-        """
-        probe, readers = Probe("engine"), {**roles.observers.apart, "projector": roles.projector}
-        engine: dict[str, OpenRole] = {"engine": partial(roles.engine, probe)}
-        if self.app.settings.kafka is None:
-            return [{"leader": partial(self._open_candidate, engine | readers, probe)}]
-        self.watch.probes.append(probe)
-        return [{"leader": partial(self._open_candidate, readers)}, engine]
+def _servers(roles: Assembly, election: Election) -> list[dict[str, OpenRole]]:
+    """The roles that do not need the application's lifespan, in the order of their start.
 
-    @asynccontextmanager
-    async def _open_candidate(self, roles: Mapping[str, OpenRole], *probes: Probe) -> AsyncIterator[Role]:
-        """Only processes with the same application, roles and settings can stand in for each other."""
-        settings = self.app.settings
-        values = [each for each in settings if isinstance(each[1], str | int | float | tuple)]
-        name = sha256(repr((self.app.name, sorted(roles), values)).encode()).hexdigest()[:12]
-        path = Path(settings.store, f"leader.{name}")
-        candidate = Candidate(path, roles, RoleWatch(list(probes)))
-        self.watch.others.append(candidate.problems)
+    On Kafka, each process has an engine. It needs no connection to Postgres there, and a group that has
+    lost its last member would make the successor wait for `group.initial.rebalance.delay.ms`.
+    """
+    deciding, projecting = Probe("engine"), Probe("projector")
+    engine: dict[str, OpenRole] = {"engine": partial(roles.engine, deciding)}
+    readers: dict[str, OpenRole] = {
+        **roles.observers.apart,
+        "projector": partial(roles.projector, projecting),
+    }
+    if roles.app.settings.kafka is None:
+        return [{"leader": partial(election.open, engine | readers, deciding, projecting)}]
+    election.watch.probes.append(deciding)
+    return [{"leader": partial(election.open, readers, None, projecting)}, engine]
+
+
+def _silence(probe: PingingProbe) -> dict[str, str]:
+    is_silent = not probe.problem and time.monotonic() - probe.asked_at > _SILENT_SECONDS
+    return {"engine": "No engine answers the worker."} if is_silent else {}
+
+
+async def _require_answer(settings: Settings) -> None:
+    """Raise `LogUnavailable` soon if the log is silent. The start itself would wait much longer."""
+    if (seconds := answer_seconds(settings)) < inf:
         try:
-            async with on_own_loop("tidelog-leader", candidate.open) as run:
-                yield run
-        finally:
-            self.watch.others.remove(candidate.problems)
+            with suppress(LogNotFound):
+                async with asyncio.timeout(seconds), open_log(settings):
+                    pass
+        except TimeoutError:
+            raise LogUnavailable(f"The log has not responded within {seconds:g} s.") from None
 
 
 async def _complete(app: App) -> None:

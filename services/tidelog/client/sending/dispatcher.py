@@ -26,6 +26,7 @@ from tidelog.client.errors import (
     unexpected_reply,
     without_effect,
 )
+from tidelog.client.sending.connecting import Connecting
 from tidelog.client.sending.encoding import encoded_jobs
 from tidelog.client.sending.exchange import Channel, Request, in_chunks
 from tidelog.client.sending.many import Results, SendSpan, result_of, without_blocking
@@ -68,11 +69,13 @@ class Dispatcher:
     Args:
         channel: carries the commands and their replies.
         topic: the commands topic.
-        partitions: the number of its partitions.
+        partitions: the number of its partitions, or the connection that will tell it.
         codec: encrypts the jobs of `enqueue` and `send`, and stores their large payloads.
     """
 
-    def __init__(self, channel: Channel, topic: str, partitions: int, codec: ValueCodec = PLAIN) -> None:
+    def __init__(
+        self, channel: Channel, topic: str, partitions: int | Connecting, codec: ValueCodec = PLAIN
+    ) -> None:
         self.channel = channel
         self.codec = codec
         self.span: SendSpan = send_span
@@ -81,7 +84,8 @@ class Dispatcher:
 
     def partition(self, queue: QueueName) -> Partition:
         """The partition that owns a queue."""
-        return partition_of(queue, self._partitions)
+        count = self._partitions
+        return partition_of(queue, count if isinstance(count, int) else count.partitions)
 
     async def execute(self, command: Command, what: str, timeout: float, *, repeat: bool = False) -> Reply:
         """Send a command and return its reply, whatever the result. Raises `ReplyTimeout`.
@@ -206,6 +210,8 @@ class Dispatcher:
 
     async def send(self, jobs: Sequence[NewJob], timeout: float) -> Results:
         """Append enqueues to the log without asking for replies."""
+        if isinstance(self._partitions, Connecting):
+            timeout = await self._partitions.wait(timeout)
         jobs = await self.prepared(jobs, timeout)
         results: Results = {}
         for chunk in in_chunks((new, self._record(new.command(), new.queue)) for new in jobs):
@@ -238,6 +244,8 @@ class Dispatcher:
             BatchTooLarge: with `atomic`, the commands exceed a transaction. Nothing was sent.
             OutcomeUnknown: with `atomic`, the log has all of the commands or none.
         """
+        if isinstance(self._partitions, Connecting):
+            timeout = await self._partitions.wait(timeout)
         by_id = {_id_of(command): command for command in commands}
 
         def encode(command_id: CommandId) -> NewRecord:

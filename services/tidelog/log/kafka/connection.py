@@ -140,7 +140,9 @@ class Connection:
         elif error is not None and not isinstance(error, TimeoutError):
             reason, detail = "failed", f": {error}"
         if failure := self.sign_ins.failure:
-            return LogUnavailable(f"{self.address} failed while {action}{detail}. {failure}")
+            refused = LogUnavailable(f"{self.address} failed while {action}{detail}. {failure}")
+            refused.is_refusal = True
+            return refused
         if (error is None or isinstance(error, TimeoutError)) and (cause := self.throttling.cause):
             return LogUnavailable(f"{self.address} was too slow while {action}. {cause}")
         return LogUnavailable(

@@ -24,7 +24,7 @@ from tidelog.log.traffic import SilenceTimeout, Traffic
 from tidelog.util.clock import Backoff
 from tidelog_postgres.address import PostgresAddress
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
-from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
+from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
 from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_postgres.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_postgres.jit import without_jit
@@ -201,7 +201,9 @@ class Session:
                 connector.settings["default_transaction_isolation"] = "read committed"
                 listener = await connector.connect()
         except ERRORS as error:
-            raise _unavailable(address, purpose, error, STATEMENT_SECONDS) from error
+            failure = _unavailable(address, purpose, error, STATEMENT_SECONDS)
+            failure.is_refusal = is_refusal(error)
+            raise failure from error
         if is_pooled:
             _warn_of_pooler(address, purpose)
             if not is_read_committed:

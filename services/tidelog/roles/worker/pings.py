@@ -1,0 +1,53 @@
+"""Finds out whether any engine answers a worker, for `health` and the leader of `tidelog.running`.
+
+Every reply is an answer, so only an idle worker has to ask. It sends a heartbeat without leases, which
+changes nothing, and which the engines of all releases answer on any partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from itertools import cycle
+from math import inf
+from typing import Final
+
+from tidelog.log.port import LogError, NewRecord, Producer
+from tidelog.metrics.probes import Probe
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import Heartbeat
+from tidelog_events.identity import ClientId, CommandId, WorkerId
+
+PING: Final = CommandId("ping")
+_QUIET_SECONDS: Final = 5.0
+_REPEAT_SECONDS: Final = 1.0
+
+
+class PingingProbe(Probe):
+    """The probe of a worker that also watches the engines.
+
+    Attributes:
+        answered_at: when an engine last answered, by the monotonic clock.
+        asked_at: when the first ping since then was sent. Infinite if there is none.
+    """
+
+    answered_at = asked_at = -inf
+
+    def note_answer(self) -> None:
+        """An engine has sent something to the worker."""
+        self.answered_at, self.asked_at = time.monotonic(), inf
+
+    async def keep_pinging(self, producer: Producer, topic: str, partitions: int, worker: WorkerId) -> None:
+        """Ask the partitions in turn while no engine answers, until cancelled."""
+        ping = encode_command(
+            Heartbeat(command_id=PING, reply_to=ClientId(worker), worker_id=worker, leases=[])
+        )
+        for partition in cycle(range(partitions)):
+            while (left := self.answered_at + _QUIET_SECONDS - time.monotonic()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(left)
+            self.asked_at = min(self.asked_at, time.monotonic())
+            with suppress(LogError):  # the probe's own check reports an outage
+                record = NewRecord(topic, partition, None, ping)
+                await producer.append([record], timeout=_QUIET_SECONDS, is_durable=False)
+            await asyncio.sleep(_REPEAT_SECONDS)

@@ -1,0 +1,128 @@
+"""With `require_log=False`, a web server starts while the log is away, but not with a wrong address."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import asyncpg
+import pytest
+from tests.cli.running import SECONDS
+from tests.providers.postgres import in_database
+from tests.providers.proxy import Link
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
+
+from tidelog import App, TidelogError, health, running
+from tidelog.log.port import LogUnavailable
+from tidelog.testing import Harness
+
+# ruff: noqa: F811
+
+FRONTS = {
+    "running": running,
+    "only_worker": lambda app, **options: running(app, only_worker=True, **options),
+    "client": App.client,
+}
+
+
+@asynccontextmanager
+async def refusing(server, dsn):
+    """The database takes no connections, as while Postgres starts."""
+    admin, change = (
+        await asyncpg.connect(server),
+        f'ALTER DATABASE "{urlsplit(dsn).path[1:]}" ALLOW_CONNECTIONS',
+    )
+    await admin.execute(f"{change} false")
+    try:
+        yield
+    finally:
+        await admin.execute(f"{change} true")
+        await admin.close()
+
+
+@pytest.mark.parametrize("front", FRONTS)
+async def test_calls_wait_for_the_log_and_jobs_run_when_it_is_back(settings, postgres_server, front, caplog):
+    app, seen = shop(settings), set()
+    async with running(shop(settings, seen)), asyncio.TaskGroup() as tasks:
+        async with refusing(postgres_server, settings.log):
+            with pytest.raises(LogUnavailable, match="not currently accepting"):
+                await FRONTS[front](app).__aenter__()
+            block = FRONTS[front](app, require_log=False)
+            client = await block.__aenter__()
+            if front != "client":
+                assert "not currently accepting" in health(app).problems["worker"]
+            for call in (client.enqueue("work", timeout=0.1), client.get("default/a")):
+                with pytest.raises(LogUnavailable, match="has not reached the log yet"):
+                    await call
+            waiting = tasks.create_task(client.enqueue("work", timeout=SECONDS))
+        try:
+            assert (await client.wait(await waiting, timeout=SECONDS)).output_value == "done"
+            await until(lambda: front == "client" or health(app).runs_jobs)
+        finally:
+            await block.__aexit__(None, None, None)
+    assert client.is_closed
+    assert "Traceback" not in caplog.text
+
+
+@pytest.mark.parametrize("log", ["postgres", "kafka"])
+async def test_a_silent_log_delays_the_start_briefly_and_is_created_when_it_answers(settings, request, log):
+    address = settings.log if log == "postgres" else f"kafka://{request.getfixturevalue('kafka').address}"
+    async with Link.running(address) as link:
+        link.is_up.clear()
+        changes = {"log": link.dsn, "prefix": f"late-{uuid4().hex}"}
+        app = shop(
+            settings.model_copy(update=changes | ({"postgres": link.dsn} if log == "postgres" else {}))
+        )
+        async with running(app, require_log=False) as client:
+            assert health(app).problems["worker"] == "The log has not responded within 3 s."
+            link.restore()
+            await work(client)
+
+
+@pytest.mark.parametrize("front", FRONTS)
+@pytest.mark.parametrize("mistake", ["database", "user", "address"])
+async def test_a_wrong_setting_still_raises(settings, front, mistake):
+    wrong = {
+        "database": in_database(settings.log, "nosuch"),
+        "user": f"{settings.log}{'&' if '?' in settings.log else '?'}user=nosuch",
+        "address": "postgresql://db:nosuch/shop",
+    }[mistake]
+    app = shop(settings.model_copy(update={"log": wrong, "postgres": wrong}))
+    with pytest.raises(TidelogError, match=r"nosuch|invalid"):
+        await FRONTS[front](app, require_log=False).__aenter__()
+
+
+@pytest.mark.parametrize("front", ["only_worker", "client"])
+async def test_an_installation_that_was_never_created_still_raises(settings, front):
+    with pytest.raises(TidelogError, match="tidelog init"):
+        await FRONTS[front](shop(settings), require_log=False).__aenter__()
+
+
+async def test_a_lifespan_that_fails_still_raises(settings):
+    async def lifespan(_):
+        raise KeyError("API_KEY")
+        yield
+
+    with pytest.raises(TidelogError, match="API_KEY"):
+        await running(shop(settings, lifespan=lifespan), require_log=False).__aenter__()
+
+
+@pytest.mark.parametrize("front", FRONTS)
+async def test_a_stop_during_the_outage_ends_the_waiting_calls_and_all_tasks(
+    settings, postgres_server, front
+):
+    async with refusing(postgres_server, settings.log):
+        tasks = asyncio.all_tasks()
+        async with FRONTS[front](shop(settings), require_log=False) as client:
+            waiting = asyncio.create_task(client.enqueue("work", timeout=10 * SECONDS))
+        with pytest.raises(LogUnavailable):
+            await asyncio.wait_for(waiting, SECONDS)
+        assert asyncio.all_tasks() == tasks
+
+
+@pytest.mark.parametrize("front", ["running", "client"])
+async def test_a_harness_replaces_the_client_as_usual(front):
+    async with Harness(app := App()) as harness, FRONTS[front](app, require_log=False) as client:
+        assert client is harness.client
