@@ -25,6 +25,7 @@ else:
 
 NO_JIT: Final = "SET LOCAL jit_above_cost = -1"
 """With `jit = off` instead, asyncpg would leave that setting in the session after it has looked up a type."""
+_BEGIN: Final = f"START TRANSACTION; {NO_JIT}; {MARK_TRANSACTION}"
 _ROLLBACK_SECONDS: Final = 2.0
 _ARRAYS: Final = "SELECT NULL::integer[], NULL::bigint[], NULL::boolean[], NULL::bytea[]"
 
@@ -33,7 +34,7 @@ _ARRAYS: Final = "SELECT NULL::integer[], NULL::bigint[], NULL::boolean[], NULL:
 async def without_jit(connection: _Base) -> AsyncIterator[None]:
     """A transaction without JIT. Unlike asyncpg's, it does not keep a cancelled caller waiting for long."""
     try:
-        await connection.execute(f"START TRANSACTION; {NO_JIT}; {MARK_TRANSACTION}")
+        await connection.execute(_BEGIN)
         yield
         await connection.execute("COMMIT")
     except BaseException:
@@ -50,9 +51,13 @@ async def look_up_types(connection: _Base) -> None:
 
     It turns JIT off before a lookup, and on again afterwards. Without a transaction, a pooler may send these
     three statements to three sessions.
+
+    After an error or a cancellation, the caller must terminate the connection at once. A `ROLLBACK` would
+    wait for asyncpg's cancel request, and such requests can crash PgBouncer 1.18.
     """
-    async with without_jit(connection):
-        await connection.fetch(_ARRAYS)
+    await connection.execute(_BEGIN)
+    await connection.fetch(_ARRAYS)
+    await connection.execute("COMMIT")
 
 
 class PooledConnection(_Base):

@@ -10,6 +10,8 @@ from tests.projections.log import TOPICS, log_of, project
 from tests.projections.story import at_start, random_story
 from tests.projections.tables import Tables
 from tests.providers.postgres import in_database
+from tests.providers.proxy import Link
+from tests.roles.engine.house import eventually
 
 from tidelog.roles.projector import rebuild
 from tidelog_projections.errors import RebuildRunning
@@ -42,3 +44,21 @@ async def test_everything_works_behind_a_pooler(postgres_dsn: str, pgbouncer: st
         assert await tables.rows("SELECT FROM pg_locks WHERE locktype = 'advisory'") == []
     last = story.events[-1]
     assert (await inspect(dsn, retry_seconds=0)).positions[last.partition].sequence == last.sequence
+
+
+@pytest.mark.parametrize(
+    "statement", [b"pg_backend_pid", b"start_time", b"START TRANS", b"NULL::bytea[]", b"COMMIT"]
+)
+async def test_a_cancelled_attempt_to_connect_sends_no_cancel_request(postgres_dsn, pgbouncer, statement):
+    """A cancel request needs a connection of its own."""
+    async with Link.running(in_database(pgbouncer, urlsplit(postgres_dsn).path[1:])) as link:
+        link.fails_at = lambda request: statement in request
+        connecting = asyncio.create_task(Projection.connect(link.dsn))
+        await link.has_failed.wait()
+        opened = link.connections
+        connecting.cancel()
+        await asyncio.wait([connecting])
+        link.restore()
+        (await asyncio.open_connection("127.0.0.1", urlsplit(link.dsn).port))[1].close()
+        await eventually(lambda: link.connections > opened)
+        assert (connecting.cancelled(), link.connections) == (True, opened + 1)
