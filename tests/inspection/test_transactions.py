@@ -25,7 +25,7 @@ from tidelog.log.address import open_log
 from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import NewRecord, OpenTransaction, TopicPartition
 from tidelog.metrics.definitions import COMMANDS_BEHIND
-from tidelog.metrics.serving import read_unread, reading
+from tidelog.metrics.serving import counting_unread, reading
 from tidelog.observer.status import observer_statuses
 from tidelog.roles.engine.metrics import read_transactions
 from tidelog.roles.observer.offsets import set_offsets
@@ -150,9 +150,10 @@ async def test_the_engine_logs_and_measures_it_even_if_the_brokers_tell_nothing(
         async with meanwhile(watch.run()):
             async with held(kafka.address, on_kafka.topics.prefix, tp):
                 await eventually(lambda: any(each.seconds > 1 for each in watch.found))
-                unread = read_unread(COMMANDS_BEHIND, log, lambda: {tp: 0})
-                with reading(unread, lambda: read_transactions(watch)):
-                    assert await asyncio.to_thread(value, "engine_commands_behind") == 1
+                async with counting_unread(COMMANDS_BEHIND, log, on_kafka.topics, lambda: {tp: 0}):
+                    await eventually(lambda: value("engine_commands_behind") is not None)
+                    assert value("engine_commands_behind") == 1
+                with reading(lambda: read_transactions(watch)):
                     labels = {"topic": tp.topic, "partition": "1"}
                     assert await asyncio.to_thread(value, "open_transaction_seconds", **labels) > 1
                 assert describe_open(watch.found).endswith("a producer that the brokers do not name")

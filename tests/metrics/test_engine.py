@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -20,7 +19,7 @@ from tests.roles.engine.house import House, eventually
 from tidelog.core.state.limits import estimate_tokens
 from tidelog.log.port import Log
 from tidelog.metrics.definitions import COMMANDS_BEHIND
-from tidelog.metrics.serving import latest, read_unread, reading
+from tidelog.metrics.serving import counting_unread, latest, reading
 from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog_events.wire import WireObject
 from tidelog_projections.tables.statistics import OTHER
@@ -189,8 +188,9 @@ async def test_a_backlog_is_measured_in_the_log(house: House) -> None:
             (lambda: engine.next_offsets, 0),
             (lambda: dict.fromkeys(engine.next_offsets, 0), 1),
         ):
-            with reading(read_unread(COMMANDS_BEHIND, house.log, next_offsets)):
-                assert await asyncio.to_thread(value, "engine_commands_behind") == behind
+            async with counting_unread(COMMANDS_BEHIND, house.log, house.topics, next_offsets):
+                await eventually(lambda: value("engine_commands_behind") is not None)
+                assert value("engine_commands_behind") == behind
 
 
 async def test_ticks_and_dropped_jobs_are_counted(house: House) -> None:

@@ -14,8 +14,10 @@ import anyio
 import asyncpg
 import httpx
 import pytest
+from prometheus_client import REGISTRY
 from tests.cli.running import SECONDS, Installation, wait_until
 from tests.providers.postgres import in_database
+from tests.providers.proxy import Link
 
 from tidelog import App, ObserverContext, Retry, Settings, StrictContext, TidelogError, health, running
 from tidelog.monitor.app import Access, monitor_app
@@ -176,6 +178,38 @@ async def test_the_metrics_of_the_alerts_are_served_as_soon_as_a_port_is_free(se
             old_process.close()
             await until(serves_all)
     socket.create_server(("127.0.0.1", free_port)).close()
+
+
+async def test_a_scrape_on_the_event_loop_needs_no_log_and_shows_no_stale_lag(settings, monkeypatch):
+    monkeypatch.setattr("tidelog.metrics.serving._COUNT_SECONDS", 0.05)
+    monkeypatch.setattr("tidelog.metrics.serving._STALE_SECONDS", 1)
+    names = ("tidelog_engine_commands_behind", "tidelog_projection_behind_events")
+
+    async def until_lags_are(wanted):
+        async with asyncio.timeout(SECONDS):
+            while [REGISTRY.get_sample_value(name) for name in names] != wanted:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+    # The link runs on this loop, so a scrape that waited for the log would never get a value.
+    async with (
+        Link.running(settings.log) as link,
+        running(shop(settings.model_copy(update={"log": link.dsn})), metrics=True),
+    ):
+        await until_lags_are([0, 0])
+        link.is_up.clear()
+        await until_lags_are([None, None])
+        link.restore()
+        await until_lags_are([0, 0])
+
+
+@pytest.mark.parametrize(("has_port", "is_multiprocess"), [(False, True), (True, True), (False, False)])
+async def test_metrics_without_ports_warn_in_multiprocess_mode(
+    settings, monkeypatch, tmp_path, caplog, free_port, has_port, is_multiprocess
+):
+    if is_multiprocess:
+        monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    async with running(shop(settings), metrics=free_port if has_port else True):
+        assert ('metrics="0.0.0.0:9464-9467"' in caplog.text) == (is_multiprocess and not has_port)
 
 
 @pytest.mark.parametrize("address", ["on", "9467-9464", "9464-99999", -1])

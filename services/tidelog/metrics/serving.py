@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache
 from importlib.metadata import version
+from math import inf
 from pathlib import Path
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 from wsgiref.types import StartResponse, WSGIEnvironment
@@ -33,9 +35,12 @@ from prometheus_client.multiprocess import MultiProcessCollector, mark_process_d
 from prometheus_client.registry import Collector
 
 from tidelog.log.port import Isolation, Log, LogError, TopicPartition
+from tidelog.log.topics import Topics
 from tidelog.metrics.definitions import BUILD_INFO, Definition, Durations
 from tidelog.metrics.http_server import start_server
-from tidelog.metrics.probes import forget_report, hanging, report_to_parent, unready
+from tidelog.metrics.probes import forget_report, hanging, log_responds, report_to_parent, unready
+from tidelog.util.clock import gather
+from tidelog.util.together import meanwhile
 from tidelog_events.instants import SECOND
 from tidelog_projections.tables.statistics import BUCKET_SECONDS, OTHER
 
@@ -45,8 +50,9 @@ CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 Reading: TypeAlias = tuple[Definition, tuple[str, ...], float | Durations]
 """A metric, the values of its labels, and its value now."""
 ReadMetrics: TypeAlias = Callable[[], Iterable[Reading]]
-"""Reads the metrics of a role. Called for each request, on a thread of its own."""
-_LOG_SECONDS: Final = 2.0
+"""Reads the metrics of a role. Called for each request, on any thread, so it must not wait."""
+_COUNT_SECONDS: Final = 2.0
+_STALE_SECONDS: Final = 6.0
 _PROBE_PATHS: Final = {"/healthz": hanging, "/readyz": unready}
 
 
@@ -138,26 +144,37 @@ class Limited(Generic[M]):
         return known
 
 
-def read_unread(
-    definition: Definition, log: Log, next_offsets: Callable[[], Mapping[TopicPartition, int]]
-) -> ReadMetrics:
-    """Measure how many records of the log a role has not read yet, even behind an open transaction.
+@asynccontextmanager
+async def counting_unread(
+    definition: Definition, log: Log, topics: Topics, next_offsets: Callable[[], Mapping[TopicPartition, int]]
+) -> AsyncIterator[None]:
+    """Serve how many records of the log a role has not read yet, even behind an open transaction.
 
-    Call this on the event loop of the log. Each request for metrics then asks the log there. If it does not
-    respond in time, there is no value.
+    They are counted in the background, because an application may collect on the event loop of its routes.
+    While the log does not respond, there is no value.
     """
-    loop = asyncio.get_running_loop()
+    latest_count = 0, -inf
 
-    async def count() -> int:
-        async with asyncio.timeout(_LOG_SECONDS):
-            ends = {source: await log.end_offset(source, Isolation.UNCOMMITTED) for source in next_offsets()}
-        return sum(max(ends.get(source, 0) - offset, 0) for source, offset in next_offsets().items())
+    async def keep_counting() -> None:
+        nonlocal latest_count
+        while True:
+            began, sources = time.monotonic(), list(next_offsets())
+            with suppress(LogError):
+                if not sources:  # an outage may be why the role has no partition
+                    await log_responds(log, topics)
+                found = await gather(log.end_offset(source, Isolation.UNCOMMITTED) for source in sources)
+                ends = dict(zip(sources, found, strict=True))
+                latest_count = sum(max(ends.get(tp, 0) - at, 0) for tp, at in next_offsets().items()), began
+            await asyncio.sleep(_COUNT_SECONDS)
 
     def read() -> Iterator[Reading]:
-        with suppress(LogError, TimeoutError):
-            yield definition, (), asyncio.run_coroutine_threadsafe(count(), loop).result(2 * _LOG_SECONDS)
+        count, counted_at = latest_count
+        if time.monotonic() - counted_at < _STALE_SECONDS:
+            yield definition, (), count
 
-    return read
+    with reading(read):
+        async with meanwhile(keep_counting()):
+            yield
 
 
 @contextmanager

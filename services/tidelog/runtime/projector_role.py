@@ -65,12 +65,10 @@ async def open_projector(
                 yield run
                 return
             from tidelog.metrics.definitions import EVENTS_BEHIND
-            from tidelog.metrics.serving import read_unread, reading
+            from tidelog.metrics.serving import counting_unread, reading
             from tidelog.roles.projector.metrics import read_projector
 
-            with reading(
-                partial(read_projector, projecting),
-                read_unread(EVENTS_BEHIND, log, lambda: projecting.next_offsets),
-            ):
-                async with probed("projector", is_ready):
+            unread = counting_unread(EVENTS_BEHIND, log, settings.topics, lambda: projecting.next_offsets)
+            with reading(partial(read_projector, projecting)):
+                async with unread, probed("projector", is_ready):
                     yield run

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -55,6 +56,11 @@ async def collecting_metrics(address: int | str, watch: RoleWatch) -> AsyncItera
                 _logger.warning("No port of metrics=%r is free. Give it one for each process.", address)
             await asyncio.sleep(1)
 
+    if address is True and os.environ.keys() & {"PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"}:
+        _logger.warning(
+            "Prometheus's multiprocess mode leaves out the metrics of the engine and the projector, which the"
+            ' alerts need. Give each process a port, as in metrics="0.0.0.0:9464-9467", and scrape these.'
+        )
     serving.name_role("running")
     async with AsyncExitStack() as stack:
         stack.enter_context(answering_for(watch.problems))
