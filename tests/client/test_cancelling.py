@@ -247,6 +247,18 @@ async def test_a_snapshot_spares_a_job_whose_first_failure_came_after_it(name):
         assert live(h) == {joined}
 
 
+async def test_a_snapshot_spares_a_job_that_the_worker_has_claimed_since():
+    async with Harness(app) as h:
+        await h.enqueue(runs.job())
+        await h.enqueue(runs.job(), delay=1)
+        await h.run_due()
+        [counted] = h.jobs(state="Leased")
+        of_worker = h.client.jobs(worker_id=counted.lease_owner)
+        snapshot = (await of_worker.cancel(dry_run=True)).snapshot
+        await h.advance(2)
+        assert await cancel_in_calls(of_worker, snapshot=snapshot) == [1, 0, 1]
+
+
 async def test_a_snapshot_spares_only_the_jobs_that_a_failure_has_tagged_since():
     async with Harness(app) as h:
         await h.enqueue(fails.job(), tags=["bad"])

@@ -17,6 +17,7 @@ from tidelog.roles.projector import rebuild
 from tidelog_events.bounds import MAX_HISTORY_ROWS, MAX_SCHEDULE_SKIPS
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read import queries
+from tidelog_projections.rebuild import Rebuild
 from tidelog_projections.tables import idempotency, job_values
 
 OTHER = "default/other"
@@ -104,6 +105,16 @@ async def test_a_rebuild_deletes_lost_values_only_in_their_partition(projection,
     assert await tables.tuples(VALUES) == [(JOB, kept.sequence)]
 
 
+async def test_a_rebuild_spares_the_values_of_a_job_that_starts_meanwhile(projection, tables):
+    story = Story()
+    await emit(projection, before := begin(story, OTHER))
+    async with Rebuild.begin(projection.postgres) as new:
+        await new.apply(batch_of(story.take()))
+        await emit(projection, meanwhile := begin(story, JOB))
+        await new.finish(lambda: asyncio.sleep(0))
+    assert await tables.tuples(VALUES) == [(OTHER, before.sequence), (JOB, meanwhile.sequence)]
+
+
 async def test_trimming_a_long_history_spares_that_of_other_jobs(projection, tables):
     story = Story()
     for job_id in ("far/job", JOB):
@@ -159,11 +170,13 @@ async def test_a_session_stays_ended_for_as_long_as_it_could_be_valid(projection
     assert await projection.read(queries.has_session_ended, "ended")
 
 
-async def test_a_saved_job_stays_when_another_one_of_the_same_time_is_back(projection, tables):
+async def test_a_saved_job_stays_although_the_log_has_jobs_with_its_id_and_its_time(projection, tables):
     lost, mirror = Story(), Story()
     for story in (lost, mirror):
         story.enqueue()
     lost.enqueue(OTHER)
+    mirror.pass_time(1)
+    mirror.enqueue(OTHER)
     await projection.apply(batch_of(lost.events))
     await rebuild(await log_of(Story()), TOPICS, projection)
     await rebuild(await log_of(mirror), TOPICS, projection)

@@ -15,7 +15,7 @@ from tests.releases.stored import Release
 
 from tidelog.client.client import Client
 from tidelog.log.address import open_log
-from tidelog.log.port import TopicPartition
+from tidelog.log.port import TopicPartition, TopicSpec
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
@@ -99,7 +99,10 @@ async def _create_schema(dsn, topics=()):
 
 def test_an_empty_log_beside_the_file_erases_nothing(installation, database, postgres_dsn, tmp_path):
     """Release 0.2.0 created one, and advised to rebuild the tables from it."""
-    asyncio.run(_create_schema(postgres_dsn, Topics().specs()))
+    asyncio.run(_create_schema(postgres_dsn, [*Topics().specs(), TopicSpec("other", 1)]))
+    database.execute(
+        "INSERT INTO tidelog_log.groups (name, topic_id) SELECT name, id FROM tidelog_log.topics"
+    )
     database.execute("CREATE MATERIALIZED VIEW public.frozen AS SELECT queue FROM tidelog.queue_stats")
     database.execute("GRANT SELECT ON tidelog.queue_stats TO pg_monitor")
     count = "SELECT count(*) FROM tidelog.jobs"
@@ -111,6 +114,7 @@ def test_an_empty_log_beside_the_file_erases_nothing(installation, database, pos
 
     assert "Imported" in installation.run("init").output
     assert records_in_log(postgres_dsn) == records_in_file(tmp_path / ".tidelog/log.db")
+    assert database.execute("SELECT 1 FROM tidelog_log.groups WHERE name = 'other'").fetchone()
     # The user's view has the old rows, and gets new ones.
     database.execute(
         "INSERT INTO tidelog.queue_activity VALUES (now(), 60, 'new', 'x', 1, 1, 1, 0, 0, 0, 0, 0, '{}',"

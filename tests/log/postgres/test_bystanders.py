@@ -33,6 +33,15 @@ async def test_retention_spares_the_rows_and_blocks_of_other_topics(log):
     assert [each.offset for each in await read_to_end(log, "kept")] == [*range(11)]
 
 
+async def test_repacking_spares_the_spans_of_other_topics(log):
+    await log.create_topics([TopicSpec("repacked", 1), TopicSpec("brief", 1, retention_seconds=HOUR)])
+    for topic in ("repacked", "brief", "repacked", "brief", "brief"):
+        await append(log, record(topic, "x" * 500))
+        await read_to_end(log, topic)
+    assert await log.clean()
+    assert [each.offset for each in await read_to_end(log, "brief")] == [0, 1, 2]
+
+
 async def test_merging_the_spans_of_a_partition_spares_those_of_another(log):
     await log.create_topics([TopicSpec("events", 2)])
     await undo_finalizing(log)
