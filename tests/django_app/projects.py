@@ -14,7 +14,7 @@ from textwrap import dedent
 
 import httpx
 from psycopg.conninfo import conninfo_to_dict
-from tests.cli.running import SECONDS, Process
+from tests.cli.running import SECONDS, Process, wait_until
 from tests.docs.blocks import ROOT, blocks_of
 from tests.docs.page import assert_shown
 
@@ -112,7 +112,7 @@ def follow_page(project, *, install=None, settings=""):
     with ExitStack() as running:
         for block in blocks_of(PAGE):
             if block.language == "python":
-                _save(project, block, settings)
+                save_block(project, block, settings)
             elif block.language == "bash":
                 program, verb, _ = shlex.split(block.source)
                 if install is not None:
@@ -126,10 +126,11 @@ def follow_page(project, *, install=None, settings=""):
     with project.start("python -m uvicorn shop.service:application --port 0") as server:
         address = server.expect("Uvicorn running").split()[4]
         assert httpx.get(f"{address}/admin/login/", timeout=SECONDS).status_code == 200
+        wait_until(lambda: httpx.get(f"{address}/health/tasks", timeout=SECONDS).status_code == 200)
         assert "bob is one of 2 users" in project.run(f"python manage.py shell -c '{_WELCOME}'")
 
 
-def _save(project, block, settings):
+def save_block(project, block, settings):
     source = block.source
     if not list(Path(project.python).parents[1].glob("lib/*/site-packages/django/tasks")):
         source = source.replace("django.tasks", "django_tasks")

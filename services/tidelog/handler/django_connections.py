@@ -19,6 +19,9 @@ from tidelog.util.transactions import atomic_blocks
 
 _logger: Final = logging.getLogger(__name__)
 
+_DEFAULT_POOL_SIZE: Final = 4
+"""That of psycopg's pool."""
+
 
 def uses_django() -> bool:
     """Whether the application has imported Django's database layer. Other applications pay nothing."""
@@ -34,6 +37,23 @@ def connections_in_atomic() -> list[Any]:
     """The connections of this thread that are within an `atomic` block of the application."""
     connections = _connections()
     return [] if connections is None else list(filter(atomic_blocks, connections.all(initialized_only=True)))
+
+
+def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:
+    """Warn if plain handlers can take all connections of one of Django's pools, since each keeps its own."""
+    if (connections := _connections()) is None:
+        return
+    for alias, database in connections.settings.items():
+        if pool := database.get("OPTIONS", {}).get("pool"):
+            options = pool if isinstance(pool, dict) else {}
+            size = options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE)
+            if slots + serves_pages > size:
+                _logger.warning(
+                    "The worker's %d slots can use up the %d connections of Django's pool for the database"
+                    " %r. %s then fail while they wait for one. Lower `concurrency`, or raise the pool's"
+                    " `max_size`.",
+                    *(slots, size, alias, "Pages and jobs" if serves_pages else "Jobs"),
+                )
 
 
 def _close_broken_connections() -> None:
