@@ -44,7 +44,7 @@ POOLED = """
 """
 LEADER = """
     SELECT member FROM tidelog_log.groups g, tidelog_log.living_members(g.id)
-    WHERE g.name LIKE '%engine%' AND cardinality(partitions) > 0
+    WHERE g.name LIKE '%engine%'
 """
 
 
@@ -82,9 +82,17 @@ def test_the_site_and_its_tasks_outlast_a_burst_an_outage_a_kill_and_a_broken_le
         wait_until(lambda: meanwhile() or states() == wanted or "DeadLettered" in states(), 2 * SECONDS)
         assert states() == wanted
 
-    def leader():
-        wait_until(lambda: len(postgres.sql(LEADER)) == 1)
-        return int(re.search(r"-(\d+)-[0-9a-f]+$", postgres.sql(LEADER)[0][0])[1])
+    def leader(killed):
+        """The only engine, once no recycling is under way."""
+        wait_until(
+            lambda: (
+                count("Application startup complete") - count("Waiting for application shutdown")
+                == 3 + killed
+            )
+        )
+        seen = []
+        wait_until(lambda: seen.append(postgres.sql(LEADER)) or len(seen[-1]) == 1, 2 * SECONDS)
+        return int(re.search(r"-(\d+)-[0-9a-f]+$", seen[-1][0][0])[1])
 
     def count(text):
         return sum(text in line for line in server.said)
@@ -101,7 +109,7 @@ def test_the_site_and_its_tasks_outlast_a_burst_an_outage_a_kill_and_a_broken_le
 
             pages = Counter()
             run_tasks(200, lambda: pages.update([get("/admin/login/")]))
-            assert pages.keys() <= {200, None}  # recycling may drop a connection
+            assert {200} <= pages.keys() <= {200, None}  # recycling may drop a connection
 
             postgres.stop()
             started = count("Application startup complete")
@@ -115,17 +123,18 @@ def test_the_site_and_its_tasks_outlast_a_burst_an_outage_a_kill_and_a_broken_le
             wait_until(lambda: get("/health/tasks") == 200)
 
             started = count("Application startup complete")
-            os.kill(leader(), signal.SIGKILL)
+            os.kill(leader(killed=0), signal.SIGKILL)
             wait_until(lambda: count("Application startup complete") > started)
             run_tasks(10)
 
-            resource.prlimit(leader(), resource.RLIMIT_NOFILE, (3, 3))
+            deputies = count("runs its roles too")
+            resource.prlimit(leader(killed=1), resource.RLIMIT_NOFILE, (3, 3))
             postgres.sql(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
                 " WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
             )
             run_tasks(10)
-            assert count("runs its roles too") >= 1
+            assert count("runs its roles too") > deputies
 
             assert server.popen.poll() is None
             assert not [

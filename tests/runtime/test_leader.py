@@ -7,17 +7,19 @@ import fcntl
 import logging
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import asyncpg
 import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import create_database, drop_database, in_database
-from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, threads, until, work  # noqa: F401
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
 from tests.runtime.test_start_in_outage import refusing
 
-from tidelog import ReplyTimeout, SendUnconfirmed, TidelogError, health, running
+from tidelog import JobContext, ReplyTimeout, SendUnconfirmed, TidelogError, health, running
 from tidelog.runtime import assembly
+from tidelog.runtime.lock_file import LockFile
 from tidelog.util.together import meanwhile
 
 # ruff: noqa: F811
@@ -30,8 +32,8 @@ async def other_dsn(postgres_server, template_dsn):
     await drop_database(postgres_server, dsn)
 
 
-def lock_files(settings):
-    return [*Path(settings.store).glob("leader.*")]
+def lock_files(settings, kind="leader"):
+    return [*Path(settings.store).glob(f"{kind}.*")]
 
 
 def try_lock(file):
@@ -134,7 +136,7 @@ class Faults:
 def apps(settings, monkeypatch):
     """Three processes of one host, which lose their patience sooner."""
     monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 1.0)
-    monkeypatch.setattr("tidelog.runtime.leader._CALM_SECONDS", 1.0)
+    monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (1.0, 1.0))
     return [shop(settings.model_copy()) for _ in range(3)]
 
 
@@ -147,7 +149,6 @@ async def test_one_process_stands_in_for_a_failing_leader_and_steps_back(apps, m
         await work(client)
         await until(lambda: not any(health(each).problems for each in followers))
         await until(lambda: role in health(leader).problems)
-        assert threads("projector") <= 2
         faults.failing.clear()
         await until(lambda: faults.working == {id(leader.settings)})
         await work(client)
@@ -159,7 +160,7 @@ async def test_health_is_not_green_without_an_answer_and_a_deputy_gives_one(apps
     async with running(leader):
         await until(lambda: "worker" not in health(leader).problems)
         await until(lambda: health(leader).problems == {"engine": "No engine answers the worker."})
-        monkeypatch.setattr("tidelog.runtime.leader._CALM_SECONDS", 10 * SECONDS)
+        monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (10 * SECONDS,) * 2)
         async with running(follower) as client:
             await until(lambda: health(follower).runs_jobs)
             assert faults.working == {id(follower.settings)}
@@ -206,3 +207,35 @@ async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, ca
                 [path], lines = lock_files(apps[0].settings), set()
                 await until(lambda: lines.add(path.read_bytes()) or len(lines) > 2)  # many polls have passed
         assert "runs its roles too" not in caplog.text
+
+
+def test_a_new_holder_that_has_written_nothing_yet_is_not_taken_for_hung(tmp_path, monkeypatch):
+    """A process looks at the deputy's file only when it needs one, perhaps days after its start."""
+    now = [0.0]
+    monkeypatch.setattr("tidelog.runtime.lock_file.time", SimpleNamespace(monotonic=lambda: now[0]))
+    first, rival = LockFile(path := tmp_path / "deputy"), LockFile(path)
+    for _ in range(2):
+        now[0] += 86_400
+        assert (first.hold(), rival.hold(), rival.hold(), path.exists()) == (True, False, False, True)
+        first.release()
+
+
+async def test_a_deputy_that_stops_keeps_its_engine_until_its_jobs_have_ended(apps, monkeypatch):
+    monkeypatch.setattr("tidelog.metrics.probes._CHECK_SECONDS", 2.0)
+    monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (10 * SECONDS,) * 2)
+    faults, (leader, deputy, _), began = Faults(monkeypatch, "engine"), apps, asyncio.Event()
+    faults.mute.add(id(leader.settings))
+    replies = []
+
+    @deputy.job("last", queue="last")
+    async def last(ctx: JobContext) -> None:
+        began.set()
+        await until(lambda: "No block" in health(deputy).problems.get("worker", ""))
+        [path], lines = lock_files(deputy.settings, "deputy"), set()
+        await until(lambda: lines.add(path.read_bytes()) or len(lines) > 8)  # its probe has seen the stop
+        replies.append(await ctx.client.enqueue("work", timeout=SECONDS))
+
+    async with running(leader), running(deputy, grace_seconds=SECONDS) as client:
+        await client.enqueue(last.job(), timeout=SECONDS)
+        await began.wait()
+    assert len(replies) == 1

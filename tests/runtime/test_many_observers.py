@@ -25,6 +25,7 @@ for number in range(20):
 
 @app.observer("blocks", start="beginning", timeout=3600)
 async def blocks(ctx: ObserverContext) -> None:
+    Path("blocked").touch()
     time.sleep(1_000_000)
 
 
@@ -57,6 +58,8 @@ def test_observers_share_six_connections_despite_bad_neighbours_and_get_them_bac
         installation.enqueue("greet", "greetings/ann", {"name": "ann"})
         wait_until(lambda: have_seen("ann"))
         assert 1 <= max(counts) <= 6
+        wait_until((installation.folder / "blocked").exists)
+        watchers.expect("by design")
         database.execute(COUNT.replace("count(*)", "pg_terminate_backend(pid)"), ["watchers"])
         installation.enqueue("greet", "greetings/bob", {"name": "bob"})
         wait_until(lambda: have_seen("bob"))

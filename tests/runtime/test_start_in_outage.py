@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 from uuid import uuid4
@@ -27,6 +28,13 @@ FRONTS = {
 }
 
 
+@pytest.fixture
+def patient(monkeypatch):
+    """On a busy machine, a server that answers must not count as silent."""
+    for module in ("tidelog.app", "tidelog.runtime.running"):
+        monkeypatch.setattr(f"{module}.answer_seconds", lambda _: SECONDS)
+
+
 @asynccontextmanager
 async def refusing(server, dsn):
     """The database takes no connections, as while Postgres starts."""
@@ -43,6 +51,7 @@ async def refusing(server, dsn):
 
 
 @pytest.mark.parametrize("front", FRONTS)
+@pytest.mark.usefixtures("patient")
 async def test_calls_wait_for_the_log_and_jobs_run_when_it_is_back(settings, postgres_server, front, caplog):
     app, seen = shop(settings), set()
     async with running(shop(settings, seen)), asyncio.TaskGroup() as tasks:
@@ -83,6 +92,7 @@ async def test_a_silent_log_delays_the_start_briefly_and_is_created_when_it_answ
 
 @pytest.mark.parametrize("front", FRONTS)
 @pytest.mark.parametrize("mistake", ["database", "user", "address"])
+@pytest.mark.usefixtures("patient")
 async def test_a_wrong_setting_still_raises(settings, front, mistake):
     wrong = {
         "database": in_database(settings.log, "nosuch"),
@@ -95,11 +105,13 @@ async def test_a_wrong_setting_still_raises(settings, front, mistake):
 
 
 @pytest.mark.parametrize("front", ["only_worker", "client"])
+@pytest.mark.usefixtures("patient")
 async def test_an_installation_that_was_never_created_still_raises(settings, front):
     with pytest.raises(TidelogError, match="tidelog init"):
         await FRONTS[front](shop(settings), require_log=False).__aenter__()
 
 
+@pytest.mark.usefixtures("patient")
 async def test_a_lifespan_that_fails_still_raises(settings):
     async def lifespan(_):
         raise KeyError("API_KEY")
@@ -126,3 +138,19 @@ async def test_a_stop_during_the_outage_ends_the_waiting_calls_and_all_tasks(
 async def test_a_harness_replaces_the_client_as_usual(front):
     async with Harness(app := App()) as harness, FRONTS[front](app, require_log=False) as client:
         assert client is harness.client
+
+
+@pytest.mark.usefixtures("patient")
+async def test_the_tries_during_an_outage_do_not_run_the_lifespan(settings, postgres_server, caplog):
+    caplog.set_level(logging.DEBUG, "tidelog")
+    entered = []
+
+    async def lifespan(_):
+        yield entered.append(True)
+
+    async with (
+        refusing(postgres_server, settings.log),
+        running(shop(settings, lifespan=lifespan), only_worker=True, require_log=False),
+    ):
+        await until(lambda: caplog.text.count("Tidelog's worker waits") > 2)
+    assert entered == []

@@ -37,12 +37,11 @@ from tidelog.cli.options import (
     parse_weights,
 )
 from tidelog.runtime.exiting import end_process
-from tidelog.runtime.restarting import run_when_available
+from tidelog.runtime.restarting import run_when_available, wait_for_services
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import supervise_processes
 from tidelog.runtime.usage import missing_package
 from tidelog.util.clock import pause, unless_stopped
-from tidelog.util.restarts import keep_running
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 
@@ -332,8 +331,7 @@ async def up(
 
 async def _announce(settings: Settings, is_ready: asyncio.Event) -> None:
     """Say that Tidelog is up, as soon as a new job would run without delay."""
-    await pause(is_ready, _READY_SECONDS)
-    if not is_ready.is_set():
+    if not await pause(is_ready, _READY_SECONDS):
         logger.info("The engine is still taking over partitions. Their jobs will run when it serves them.")
     log, postgres = map(without_password, (settings.log, settings.postgres))
     where = f"Postgres {postgres}" if log == postgres else f"log {log}, Postgres {postgres}"
@@ -373,23 +371,13 @@ async def _initialised(app: App, lifeline: int | None) -> AsyncIterator[AsyncExi
     from tidelog.log.port import LogNotMoved
     from tidelog.runtime.assembly import preparing
 
-    is_waiting = False
-
     async def run() -> None:
         await unless_stopped(stop, initialise(app.settings, is_implicit=True))  # it may wait for a backup
-
-    def wait_for_move(error: Exception, _: float) -> None:
-        nonlocal is_waiting
-        if not isinstance(error, LogNotMoved):
-            raise error
-        if not is_waiting:
-            is_waiting = True
-            logger.warning("Waiting for the move to Kafka. %s", error)
 
     async with AsyncExitStack() as stack:
         async with stop_on_signals(lifeline) as stop:
             await stack.enter_async_context(preparing(app))
-            await keep_running(run, stop, wait_for_move, pauses=(1.0, 1.0))
+            await wait_for_services(run, stop, LogNotMoved)
         if stop.is_set():
             raise typer.Exit
         yield stack

@@ -23,7 +23,7 @@ from tidelog.runtime.connections import open_log
 from tidelog.runtime.engine_role import open_engine
 from tidelog.runtime.observer_role import SelectedObservers
 from tidelog.runtime.projector_role import open_projector
-from tidelog.runtime.roles import OpenRole, Role, on_own_loop, run_roles, together
+from tidelog.runtime.roles import OpenRole, Role, on_own_loop, require_topics, run_roles, together
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.topic_role import check_all_can_run
 from tidelog.runtime.worker_role import open_worker
@@ -80,6 +80,10 @@ class Assembly:
     ) -> AsyncIterator[Role]:
         """Open the lifespan, and what needs its state: the worker, and the `observers` with `shared_loop`."""
         app = self.app
+        async with open_log(
+            app.settings
+        ) as log:  # so that the tries during an outage do not run the lifespan
+            await require_topics(log, app.settings, reads_state=False)
         async with Lifespan(app.lifespan(app), app.registry.redact) as lifespan:
             self.observers.shared.state = lifespan.state
             worker = open_worker(

@@ -32,6 +32,7 @@ from tidelog.runtime.roles import OpenRole, Role, on_own_loop
 from tidelog.settings import Settings
 from tidelog.util.clock import pause
 from tidelog.util.together import meanwhile
+from tidelog_events.backoff import ExponentialDelay
 from tidelog_events.errors import TidelogError
 from tidelog_projections.projection import Projection
 
@@ -40,8 +41,9 @@ _logger: Final = logging.getLogger("tidelog")
 _POLL_SECONDS: Final = 0.1
 _PATIENCE_SECONDS: Final = 10.0
 """How long the leader may be out of order before a deputy starts."""
-_CALM_SECONDS: Final = 30.0
-"""How long a deputy stays after it was last needed."""
+_STAY_SECONDS: Final = (30.0, 3_600.0)
+"""How long a deputy stays after it was last needed. It doubles each time, since a deputy's own answers hide a
+leader that gives none."""
 _CLUSTER: Final = "SELECT system_identifier, current_database() FROM pg_control_system()"
 
 
@@ -69,11 +71,8 @@ class Election:
     async def open(
         self, roles: Mapping[str, OpenRole], engine: Probe | None = None, projector: Probe | None = None
     ) -> AsyncIterator[Role]:
-        """Only processes with the same application, roles, settings and databases stand in for each other."""
-        settings = self.app.settings
-        values = [each for each in settings if isinstance(each[1], str | int | float | tuple)]
-        name = sha256(repr((self.app.name, sorted(roles), values, self.databases)).encode()).hexdigest()[:12]
-        candidate = _Candidate(Path(settings.store), name, roles, self.worker, engine, projector)
+        """Open a role that runs `roles` while this process leads. The probes are of those among them."""
+        candidate = _Candidate(self, roles, engine, projector)
         self.watch.others.append(candidate.problems)
         try:
             async with on_own_loop("tidelog-leader", candidate.open) as run:
@@ -83,24 +82,22 @@ class Election:
 
 
 class _Candidate:
-    """Runs roles while it has a lock file. `engine` and `projector` are the probes of those among them."""
+    """Only processes with the same application, roles, settings and databases can stand in for each other."""
 
     def __init__(
-        self,
-        folder: Path,
-        name: str,
-        roles: Mapping[str, OpenRole],
-        worker: PingingProbe,
-        engine: Probe | None,
-        projector: Probe | None,
+        self, process: Election, roles: Mapping[str, OpenRole], engine: Probe | None, projector: Probe | None
     ) -> None:
+        app, folder = process.app, Path(process.app.settings.store)
+        values = [each for each in app.settings if isinstance(each[1], str | int | float | tuple)]
+        name = sha256(repr((app.name, sorted(roles), values, process.databases)).encode()).hexdigest()[:12]
         self._lock, self._deputy = LockFile(folder / f"leader.{name}"), LockFile(folder / f"deputy.{name}")
-        self._roles, self._worker = roles, worker
+        self._roles, self._worker = roles, process.worker
         self._watch = RoleWatch([engine] if engine else [])
         # `health` does not name a projector that waits for Postgres, but a deputy may be able to reach it.
-        self._probes = [probe for probe in (engine, projector) if probe] or [worker]
+        self._probes = [probe for probe in (engine, projector) if probe] or [self._worker]
         self._leads = self._has_started = False
-        self._content_at, self._needed_at = time.monotonic(), -inf
+        self._content_at, self._needed_until = time.monotonic(), -inf
+        self._stays, self._stay = ExponentialDelay(*_STAY_SECONDS), 0.0
 
     def problems(self) -> Mapping[str, str]:
         """The problems of the roles, wherever they run. Thread-safe."""
@@ -143,12 +140,14 @@ class _Candidate:
         if self._worker.problem or (self._lock.works and is_answered):
             self._content_at = now
         if now - self._content_at > _PATIENCE_SECONDS:
-            self._needed_at = now
+            if now > self._needed_until:
+                self._stay = self._stays.take()
+            self._needed_until = now + self._stay
         return self._wants_deputy and self._deputy.hold()
 
     @property
     def _wants_deputy(self) -> bool:
-        return not self._worker.problem and time.monotonic() - self._needed_at < _CALM_SECONDS
+        return not self._worker.error and time.monotonic() < self._needed_until
 
     @asynccontextmanager
     async def _leading(self) -> AsyncIterator[None]:

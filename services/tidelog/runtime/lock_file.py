@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -37,7 +38,7 @@ class LockFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._file: BinaryIO | None = None
-        self._seen, self._seen_at = b"", time.monotonic()
+        self._seen, self._seen_at, self._looked_at = b"", -inf, -inf
         self.problems: dict[str, str] | None = None
         self.works = False
 
@@ -89,7 +90,9 @@ class LockFile:
         return False
 
     def _follow(self, line: bytes) -> None:
-        if line != self._seen:
+        looked_at, self._looked_at = self._looked_at, time.monotonic()
+        # After a break between two looks, an equal line may be that of another holder.
+        if line != self._seen or self._looked_at - looked_at > _HUNG_SECONDS / 2:
             self._seen, self._seen_at = line, time.monotonic()
             with suppress(ValueError, TypeError):  # it is being written
                 _, self.problems, self.works = orjson.loads(line)

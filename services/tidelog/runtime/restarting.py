@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Final
 
@@ -26,7 +26,7 @@ _logger: Final = logging.getLogger("tidelog")
 
 _RETRY_SECONDS: Final = 0.5
 _REPEAT_SECONDS: Final = 30.0
-_WAIT_FOR: Final = {
+_WAIT_FOR: Final[dict[type[TidelogError], str]] = {
     LogNotFound: "the log",
     LogUnavailable: "the log",
     UnknownTopic: "the topics",
@@ -43,7 +43,6 @@ async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
     Raises:
         TidelogError: waiting would not help, for example because a setting is wrong.
     """
-    logged, logged_at = "", 0.0
 
     async def run() -> None:
         async with AsyncExitStack() as stack:
@@ -52,16 +51,25 @@ async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
             if role is not None:
                 await role(stop)
 
-    def wait_for_service(error: Exception, _: float) -> None:
+    await wait_for_services(run, stop, *_WAIT_FOR)
+
+
+async def wait_for_services(
+    run: Callable[[], Awaitable[None]], stop: asyncio.Event, *errors: type[TidelogError]
+) -> None:
+    """Repeat `run` while it raises one of these errors, and log what is missing."""
+    logged, logged_at = "", 0.0
+
+    def report(error: Exception, _: float) -> None:
         nonlocal logged, logged_at
-        missing = next((_WAIT_FOR[kind] for kind in type(error).__mro__ if kind in _WAIT_FOR), None)
-        if missing is None:
+        if not isinstance(error, errors):
             raise error
+        missing = next(_WAIT_FOR[kind] for kind in type(error).__mro__ if kind in _WAIT_FOR)
         if missing != logged or time.monotonic() - logged_at >= _REPEAT_SECONDS:
             logged, logged_at = missing, time.monotonic()
             logging.getLogger("tidelog.cli").warning("Waiting for %s. %s", missing, error)
 
-    await keep_running(run, stop, wait_for_service, pauses=(_RETRY_SECONDS, _RETRY_SECONDS))
+    await keep_running(run, stop, report, pauses=(_RETRY_SECONDS, _RETRY_SECONDS))
 
 
 @contextmanager
@@ -98,7 +106,7 @@ async def restarting(
             if not unopened:
                 are_open.set()
 
-        async def run() -> None:
+        async def run() -> bool:
             async with AsyncExitStack() as stack:
                 opening = stack.enter_async_context(roles[name]())
                 # A restart may hang on the service that has made the role fail.
@@ -107,6 +115,7 @@ async def restarting(
                     watch.failures.pop(name, None)
                     settle()
                     await role(stop)
+            return True
 
         def report(error: Exception, seconds: float) -> float | None:
             if may_wait and is_outage(error):

@@ -78,11 +78,8 @@ class RunningRoles:
     @asynccontextmanager
     async def _start(self) -> AsyncIterator[Role]:
         """Create the installation, and start all roles. They run until the end of the block."""
-        app, watch, probe = (
-            self.app,
-            RoleWatch(),
-            Probe("worker") if self.only_worker else PingingProbe("worker"),
-        )
+        app, watch = self.app, RoleWatch()
+        probe = Probe("worker") if self.only_worker else PingingProbe("worker")
         grace_seconds, metrics = self.worker_settings.grace_seconds, bool(self.metrics)
         watch.probes.append(probe)
         self.watch.others[:] = [watch.problems]
@@ -109,9 +106,8 @@ class RunningRoles:
                     sharing = partial(election.open, observers.sharing)
             if self.port is not None:
                 await enter(monitor_beside(app, self.port, owns_logging=False))
-            await enter(
-                restarting({"worker": partial(roles.worker, sharing, StopRequest(), probe=probe)}, watch)
-            )
+            worker = partial(roles.worker, sharing, StopRequest(), probe=probe)
+            await enter(restarting({"worker": worker}, watch))
             await enter(meanwhile(warn_of_few_connections(app.settings, only_log=self.only_worker)))
             yield partial(run_roles, [])
 
@@ -124,10 +120,8 @@ def _servers(roles: Assembly, election: Election) -> list[dict[str, OpenRole]]:
     """
     deciding, projecting = Probe("engine"), Probe("projector")
     engine: dict[str, OpenRole] = {"engine": partial(roles.engine, deciding)}
-    readers: dict[str, OpenRole] = {
-        **roles.observers.apart,
-        "projector": partial(roles.projector, projecting),
-    }
+    projector: OpenRole = partial(roles.projector, projecting)
+    readers = {**roles.observers.apart, "projector": projector}
     if roles.app.settings.kafka is None:
         return [{"leader": partial(election.open, engine | readers, deciding, projecting)}]
     election.watch.probes.append(deciding)

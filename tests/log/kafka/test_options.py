@@ -21,6 +21,7 @@ from tests.providers.kafka_secured import SecuredListener, make_token
 from tidelog import Settings
 from tidelog.explain.whatif import process
 from tidelog.explain.whatif.question import Question
+from tidelog.log.address import is_outage
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity, WrongKafkaOptions
 from tidelog.log.kafka.tokens import NoToken, tokens_for
@@ -113,8 +114,9 @@ async def test_a_wrong_password_or_certificate_is_rejected(secured: SecuredListe
         (replace(security(secured), mechanism="SCRAM-SHA-512"), "does not offer SCRAM-SHA-512"),
         (untrusted, "its certificate was not verified"),
     ):
-        with pytest.raises(LogUnavailable, match=rf"{secured.address}.*{cause}"):
+        with pytest.raises(LogUnavailable, match=rf"{secured.address}.*{cause}") as raised:
             await KafkaLog.open(secured.address, KafkaOptions(options))
+        assert not is_outage(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -128,8 +130,9 @@ async def test_a_wrong_password_or_certificate_is_rejected(secured: SecuredListe
     ],
 )
 async def test_an_expired_token_or_a_failing_provider_is_an_error(secured, provider, error, match) -> None:
-    with pytest.raises(error, match=match):
+    with pytest.raises(error, match=match) as raised:
         await KafkaLog.open(secured.address, with_tokens(secured, kafka_sasl_token_provider=provider))
+    assert is_outage(raised.value) == ("failed: it" in match)  # the provider's service may be away
 
 
 async def test_a_failed_sign_in_closes_its_socket_without_waiting_for_the_broker(secured) -> None:
