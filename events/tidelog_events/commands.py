@@ -264,6 +264,20 @@ class Heartbeat(Command):
         return {queue_of(row.job_id) for row in self.leases}
 
 
+class ExpireWorker(Command):
+    """End the parked claims of a worker whose process has died, and let its leases expire now.
+
+    It applies only to the partition that it is written to.
+    """
+
+    TYPE = "expire_worker"
+
+    worker_id: WorkerIdField
+
+    def routing_keys(self) -> Iterable[QueueName]:
+        return ()
+
+
 class OutcomeRow(LeaseRow, tag_field="outcome", omit_defaults=True):
     """How an attempt ended."""
 

@@ -183,6 +183,15 @@ class LogChecker:
         by_claim = [job for job in held if job.claim == claim]
         return [job.record.job_id for job in sorted(by_claim, key=lambda job: job.lease or 0)]
 
+    def expiries_without(self, worker: str, now: Instant) -> dict[JobId, int | None]:
+        """When each lease must expire if `expire_worker` is decided now."""
+        return {
+            record.job_id: now + 1
+            if record.lease_owner == worker and self.jobs[record.job_id].claim is not None
+            else record.lease_expiry
+            for record in self.in_state(JobState.LEASED)
+        }
+
     def due(self, queue: QueueName, now: Instant) -> list[Folded]:
         """The due jobs of a queue whose key has room, in claim order."""
         scheduled = self.in_state(JobState.SCHEDULED, queue)

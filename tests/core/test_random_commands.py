@@ -384,6 +384,14 @@ class JobMachine(TwinMachine):
             rows[0] = {**rows[0], "progress": {"done": count}}
         self.command(playing.heartbeat(worker, *rows, lease_seconds=seconds))
 
+    @rule(worker=WORKERS)
+    def expire_worker(self, worker: str) -> None:
+        self.timers()
+        expected = self.log.expiries_without(worker, self.now)
+        self.command({"type": "expire_worker", "worker_id": worker})
+        assert {job.job_id: job.lease_expiry for job in self.log.in_state(JobState.LEASED)} == expected
+        assert not any(worker in queue.parked for queue in self.stored.state.queues.values())
+
     @rule(data=st.data(), actor=st.sampled_from([None, "ann"]))
     def cancel(self, data: st.DataObject, actor: str | None) -> None:
         leased = [record.job_id for record in self.log.in_state(JobState.LEASED)]

@@ -39,7 +39,7 @@ from tidelog_projections.versions import PROJECTION
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
 OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
-    - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job"}
+    - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
 )
 JOB_FIELDS = {
     "payload": {"order": 17},

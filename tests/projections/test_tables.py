@@ -355,6 +355,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "record_step",
         "poll_steps",
         "watch_job",
+        "expire_worker",
     }
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
     assert audit == [

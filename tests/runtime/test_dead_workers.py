@@ -1,13 +1,20 @@
-"""A dead worker gets no job, on both logs."""
+"""A dead worker gets no job, and its host does not wait for its timeouts, on both logs."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.parse import urlsplit
 from uuid import uuid4
 
+import asyncpg
 import pytest
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation, Process, is_alive, wait_until
 
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
@@ -16,8 +23,11 @@ from tidelog_events.identity import partition_of
 
 APP = """\
 import os
+import subprocess
+import time
+from pathlib import Path
 
-from tidelog import App, Retry
+from tidelog import App, ObserverContext, Retry
 
 app = App()
 
@@ -25,7 +35,36 @@ app = App()
 @app.job("once", queue="mail", retry=Retry(max_attempts=1))
 def once() -> int:
     return os.getpid()
+
+
+@app.job("hold", queue="mail", retry=Retry(max_attempts=2, delays=[3_600]))
+def hold(name: str, computes: bool = False, starts_program: bool = False) -> None:
+    program = subprocess.Popen(["sleep", "300"]) if starts_program else None
+    Path(f"{name}.new").write_text(f"{os.getpid()} {program.pid if program else 0}")
+    os.rename(f"{name}.new", f"{name}.pids")
+    while not Path("release").exists():
+        sum(range(5_000_000)) if computes else time.sleep(0.05)
+
+
+@app.observer("look", states=["Succeeded"])
+async def look(ctx: ObserverContext) -> None:
+    Path((await ctx.job()).job_id.replace("/", "-")).touch()
 """
+SERVER = """\
+import asyncio
+
+from mailing import app
+from tidelog.in_process import running
+
+
+async def main():
+    async with running(app, lease_seconds=3_600):
+        await asyncio.Event().wait()
+
+
+asyncio.run(main())
+"""
+LONG_LEASE = ("--lease-seconds", "3600")
 
 
 @pytest.fixture(params=["postgres", "kafka"])
@@ -62,3 +101,139 @@ def test_a_worker_that_was_idle_when_it_died_gets_no_job(site: Installation, blo
                 wait_until(lambda: "succeeded" in site.events("mail/k", "--from-log"))
             victim.signal(signal.SIGKILL)
     assert site.events("mail/k", "--from-log") == ["enqueued", "leased", "succeeded"]
+
+
+def hold(site: Installation, queue: str, **options: bool) -> list[int]:
+    """Start the job `{queue}/held`. Returns the ids of its process and of its program."""
+    site.enqueue("hold", f"{queue}/held", {"name": queue, **options}, "--timeout", str(SECONDS))
+    wait_until((marker := site.folder / f"{queue}.pids").exists)
+    return [int(pid) for pid in marker.read_text().split()]
+
+
+def transitions(site: Installation, job_id: str) -> list[str]:
+    return [event for event in site.events(job_id, "--from-log") if event != "lease_renewed"]
+
+
+def has_expired(site: Installation, queue: str) -> bool:
+    return transitions(site, f"{queue}/held") == ["enqueued", "leased", "lease_expired"]
+
+
+def lock_files_of(pid: int) -> list[Path]:
+    files = Path(tempfile.gettempdir(), f"tidelog-locks-{os.geteuid()}").iterdir()
+    return [file for file in files if f"-{pid}-".encode() in file.read_bytes()]
+
+
+def prolong_members(site: Installation, pid: int) -> int:
+    """Send heartbeats for the members of a process, so that no timeout removes them. Returns their number."""
+
+    async def prolong() -> int:
+        connection = await asyncpg.connect(site.variables["TIDELOG_POSTGRES"])
+        try:
+            insert = """INSERT INTO tidelog_log.heartbeats SELECT group_id, now() + interval '50 s', member
+                FROM tidelog_log.members WHERE member LIKE $1 RETURNING 1"""
+            return len(await connection.fetch(insert, f"%-{pid}-%"))
+        finally:
+            await connection.close()
+
+    return asyncio.run(prolong())
+
+
+@pytest.mark.parametrize("kind", ["up", "running"])
+def test_a_successor_waits_for_no_timeout_of_a_killed_process(site: Installation, kind: str) -> None:
+    is_in_postgres = not site.variables["TIDELOG_LOG"].startswith("kafka")
+    site = site if is_in_postgres else site.having(kafka_session_timeout="300")
+    (site.folder / "server.py").write_text(SERVER, encoding="utf-8")
+
+    def start() -> Process:
+        if kind == "up":
+            return site.start("up", "mailing:app", "--no-monitor", *LONG_LEASE)
+        return Process(args=[sys.executable, "server.py"], cwd=site.folder, env=os.environ | site.variables)
+
+    with start() as victim:
+        pid, _ = hold(site, "mail")
+        wait_until(lambda: not is_in_postgres or prolong_members(site, pid) >= 3)
+        victim.signal(signal.SIGKILL)
+        victim.end()
+    with start() as successor:
+        wait_until(lambda: not is_in_postgres or not prolong_members(site, pid))
+        wait_until(lambda: has_expired(site, "mail"))
+        if is_in_postgres:
+            site.enqueue("once", "mail/new", None, "--timeout", str(SECONDS))
+            assert site.ended("mail/new")["state"] == "Succeeded"
+            wait_until((site.folder / "mail-new").exists)
+            assert site.job("mail/held")["state"] == "Scheduled", "it waits for its retry delay"
+            wait_until(lambda: not lock_files_of(pid))
+        assert not list(Path(tempfile.gettempdir()).glob(f"tidelog-worker-*-{pid}-*"))
+        successor.signal(signal.SIGKILL)  # on Kafka, a stop would wait for the groups of the other roles
+
+
+def test_only_a_killed_worker_loses_its_lease_and_no_frozen_or_busy_one(site: Installation) -> None:
+    with ExitStack() as stack:
+        stack.enter_context(site.start("engine"))
+        pids = {}
+        for queue in ("frozen", "busy", "cleaned", "killed"):
+            stack.enter_context(site.start("worker", "mailing:app", "--queues", queue, *LONG_LEASE))
+            pids[queue], _ = hold(site, queue, computes=queue == "busy")
+        stack.callback((site.folder / "release").touch)
+        stack.callback(os.kill, pids["frozen"], signal.SIGCONT)
+        os.kill(pids["frozen"], signal.SIGSTOP)
+        [file] = lock_files_of(pids["cleaned"])
+        file.unlink()
+        os.kill(pids["killed"], signal.SIGKILL)
+        wait_until(lambda: has_expired(site, "killed"))
+
+        os.kill(pids["frozen"], signal.SIGCONT)
+        (site.folder / "release").touch()
+        for job_id in ("frozen/held", "busy/held", "cleaned/held"):
+            wait_until(lambda job_id=job_id: len(transitions(site, job_id)) > 2)
+            assert transitions(site, job_id) == ["enqueued", "leased", "succeeded"]
+
+
+def test_a_sibling_reports_a_killed_child(site: Installation) -> None:
+    with site.start("engine"), site.start("worker", "mailing:app", "--processes", "2", *LONG_LEASE):
+        os.kill(hold(site, "mail")[0], signal.SIGKILL)
+        wait_until(lambda: has_expired(site, "mail"))
+
+
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+@pytest.mark.parametrize("option", ["--supervise", "--hard-timeout"])
+def test_no_neighbour_overtakes_a_supervisor(site: Installation, option: str) -> None:
+    with ExitStack() as stack:
+        stack.enter_context(site.start("engine"))
+        stack.enter_context(site.start("worker", "mailing:app", "--queues", "idle"))
+        supervisor = stack.enter_context(site.start("worker", "mailing:app", option, *LONG_LEASE))
+        child, program = hold(site, "mail", starts_program=True)
+        stack.callback(supervisor.signal, signal.SIGCONT)
+        supervisor.signal(signal.SIGSTOP)
+        os.kill(child, signal.SIGKILL)
+        with site.start("worker", "mailing:app", "--queues", "later", *LONG_LEASE):
+            os.kill(hold(site, "later")[0], signal.SIGKILL)
+            wait_until(lambda: has_expired(site, "later"))
+        assert (has_expired(site, "mail"), is_alive(program)) == (False, True)
+
+        supervisor.signal(signal.SIGCONT)
+        wait_until(lambda: has_expired(site, "mail"))
+        assert not is_alive(program)
+
+
+def test_each_installation_has_its_own_fingerprint(site: Installation, postgres_server: str) -> None:
+    async def in_postgres() -> str | None:
+        dsn = site.variables["TIDELOG_LOG"]
+        name = urlsplit(dsn).path[1:]
+        connection = await asyncpg.connect(postgres_server)
+        await connection.execute(f'DROP DATABASE "{name}" WITH (FORCE)')
+        await connection.execute(f'CREATE DATABASE "{name}"')
+        await connection.close()
+        async with await open_log(dsn) as log:
+            return await log.fingerprint("commands")
+
+    async def of(topic: str) -> str | None:
+        async with await open_log(site.variables["TIDELOG_LOG"]) as log:
+            return await log.fingerprint(topic)
+
+    if prefix := site.variables.get("TIDELOG_PREFIX"):
+        found = [asyncio.run(of(topic)) for topic in (*[Topics(prefix).commands] * 2, Topics(prefix).state)]
+    else:
+        found = [asyncio.run(of("commands")), asyncio.run(of("commands")), asyncio.run(in_postgres())]
+    assert None not in found
+    assert found[0] == found[1] != found[2]

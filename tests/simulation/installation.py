@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -26,11 +26,12 @@ from tests.simulation.scheduler import Fuse, Host, Process, Scheduler
 from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Exchange
 from tidelog.core.state.retention import Retention
-from tidelog.log.port import Isolation, LogUnavailable, TopicPartition
+from tidelog.log.port import Isolation, LogUnavailable, OutcomeUnknown, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.roles.worker.driver.driver import WorkerHangs
+from tidelog.roles.worker.neighbours import report_dead_worker
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog_events.identity import partition_of
@@ -102,6 +103,7 @@ class Installation:
         self.busy = set()
         self.suspended_seconds = self._suspended_until = 0.0
         self._seed = plan.seed
+        self._worker_ids = {}
         self._queues = queue_names(setup.partitions, setup.queues)
         self._requests = asyncio.Queue()
 
@@ -211,7 +213,16 @@ class Installation:
                 client=client,
                 state=self,
             )
-            await worker.run(stop)
+            dead, self._worker_ids[host] = self._worker_ids.get(host), worker.worker_id
+            running = [worker.run(stop)]
+            if dead is not None and self._seed % 2:  # in other runs, a new process has a new temporary folder
+                running.append(self._report_death(host, dead))
+            await asyncio.gather(*running)
+
+    async def _report_death(self, host, worker_id):
+        producer = await Connection(self.network, host).producer()
+        with suppress(LogUnavailable, OutcomeUnknown):
+            await report_dead_worker(producer, TOPICS.commands, self.setup.partitions, worker_id)
 
     async def _run_observer(self, host, stop):
         definition = jobs.observer_of(self.ledger, self.conditions, self.setup.observer_cycle)

@@ -249,17 +249,15 @@ class Ledger:
             is_enqueue = command["type"] == "enqueue"
             if is_enqueue and partition_of(queue_of(command["job_id"]), len(self.folds)) != record.partition:
                 self.call_order.forwarded.add(command["command_id"])
-            if "reply_to" in command and command["type"] not in (
-                "claim",
-                "watch_job",
-            ):  # a takeover forgets these
+            # A takeover forgets the first two, and the third has no id.
+            if "reply_to" in command and command["type"] not in ("claim", "watch_job", "expire_worker"):
                 self.unanswered[command["command_id"]] += 1
 
     def _take_replies(self, record):
         for reply in map(orjson.loads, values_in(record.value)):
             if reply["type"] == "hello":
                 self.folds[reply["partition"]].taken_over(reply["position"])
-            elif reply["type"] not in ("claim", "watch_job", "cancel_requested"):
+            elif reply["type"] not in ("claim", "watch_job", "expire_worker", "cancel_requested"):
                 self.unanswered[reply["command_id"]] -= 1
                 if self.unanswered[reply["command_id"]] < 0 or reply["result"] == "Invalid":
                     self.report(Invariant.REPLIES, f"a reply too many, or to an invalid command: {reply}")

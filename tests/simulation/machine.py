@@ -23,7 +23,7 @@ from tests.simulation.scheduler import Loop, outcome_of, settle
 from tidelog.core.replay import START
 from tidelog.handler import failure
 from tidelog.roles.engine import cpu_share, disk, store, takeover
-from tidelog.roles.worker import pump
+from tidelog.roles.worker import neighbours, pump
 from tidelog.util.threads import LoopThread
 from tidelog_events.instants import SECOND
 
@@ -86,6 +86,7 @@ def simulated_machine(scheduler, disks, rng, constants):
         replaced(threading.Thread, start=_refuse_thread),
         replaced(LoopThread, start=start_thread),
         replaced(pump, StallWatch=_NoStallWatch, report_liveness=_nothing),
+        replaced(neighbours, remove_file_of=lambda _: None),
         # Tracebacks have paths and line numbers, so a plan would not repeat in another checkout.
         replaced(failure, _chain_lines=lambda *_: []),
         replaced(takeover, release_free_memory=lambda: None),

@@ -252,6 +252,7 @@ async def worker(
                     metrics_enabled=metrics_enabled,
                     lifeline=lifeline,
                     limits=WorkerLimits(max_jobs, max_memory, hard_timeout, until_empty),
+                    is_supervised=is_child,
                 ),
                 stop,
             )

@@ -24,7 +24,7 @@ from tidelog.core.messages import (
     StartChild,
 )
 from tidelog.core.rules import batches, calls, control, queue_control, schedules, signals, steps, watches
-from tidelog.core.rules.claim import claim, end_waits, serve_parked, wake_due_queues
+from tidelog.core.rules.claim import claim, end_waits, expire_worker, serve_parked, wake_due_queues
 from tidelog.core.rules.deadlines import drop_overdue_jobs
 from tidelog.core.rules.dependencies import (
     continue_cascades,
@@ -40,7 +40,7 @@ from tidelog.core.rules.outcome import report
 from tidelog.core.rules.schedules import tick_schedules
 from tidelog.core.rules.signals import expire_signals
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
-from tidelog_events.commands import Claim, Command, Enqueue, Heartbeat, Report
+from tidelog_events.commands import Claim, Command, Enqueue, ExpireWorker, Heartbeat, Report
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import Invalid, invalid
@@ -50,6 +50,7 @@ RULES: Final[Rules] = {
     Claim: claim,
     Heartbeat: heartbeat,
     Report: report,
+    ExpireWorker: expire_worker,
     **control.RULES,
     **queue_control.RULES,
     **signals.RULES,

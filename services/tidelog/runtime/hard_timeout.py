@@ -11,7 +11,6 @@ import faulthandler
 import logging
 import os
 import signal
-import socket
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
@@ -30,7 +29,7 @@ from tidelog.roles.worker.runner.scoreboard import Scoreboard
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.stopping import flush_logs
-from tidelog.runtime.supervisor import EXIT_RETIRED, READY, RoleProcess
+from tidelog.runtime.supervisor import EXIT_RETIRED, RoleProcess, pass_files
 from tidelog.runtime.watchdog import kill_if_stuck
 from tidelog.settings import Settings
 from tidelog_events.codec import encode_command
@@ -73,9 +72,7 @@ def share_scoreboard(lifeline: int, ended: Future[list[JobId]]) -> Scoreboard | 
         logger.warning("On this system, --hard-timeout cannot end a handler that holds the interpreter lock.")
         return None
     faulthandler.register(signal.SIGRTMAX, files[1], chain=True)  # the signal then ends the process
-    with suppress(OSError), socket.socket(fileno=os.dup(lifeline)) as parent:  # the parent may have ended
-        parent.setblocking(True)
-        socket.send_fds(parent, [READY], files)
+    pass_files(lifeline, *files)
     scoreboard = Scoreboard(files[0])
     ended.add_done_callback(lambda _: scoreboard.put("tick", None))
     return scoreboard

@@ -47,7 +47,8 @@ class RoleProcess:
 
     It has its own process group, so that Ctrl-C reaches only the parent. It also has one end of a socket
     pair: when the parent ends, even by SIGKILL, the socket closes and the child stops. A worker also uses
-    the socket to report that it is ready, and may then leave a message. It may also pass `files`.
+    the socket to report that it is ready, and may then leave a message. It may also pass a pair of `files`,
+    and its lock file. While that file is open in `locks`, no other worker reports the death.
     """
 
     def __init__(self, name: str, process: asyncio.subprocess.Process, lifeline: socket.socket) -> None:
@@ -56,13 +57,15 @@ class RoleProcess:
         self._lifeline = lifeline
         self._received = bytearray()
         self.files: list[int] = []
+        self.locks: list[int] = []
         asyncio.get_running_loop().add_reader(lifeline, self._receive)
 
     def _receive(self) -> None:
         with suppress(BlockingIOError):
             while (received := socket.recv_fds(self._lifeline, 65_536, 2))[0]:
                 self._received += received[0]
-                self.files[:0] = received[1]  # the newest come first, since a worker may be opened again
+                kept = self.locks if len(received[1]) == 1 else self.files
+                kept[:0] = received[1]  # the newest come first, since a worker may be opened again
             asyncio.get_running_loop().remove_reader(self._lifeline)
 
     @classmethod
@@ -167,6 +170,13 @@ def report_ready(lifeline: int | None) -> None:
             os.write(lifeline, READY)
 
 
+def pass_files(lifeline: int, *files: int) -> None:
+    """Give the parent process duplicates of these descriptors."""
+    with suppress(OSError), socket.socket(fileno=os.dup(lifeline)) as parent:  # the parent may have ended
+        parent.setblocking(True)
+        socket.send_fds(parent, [READY], files)
+
+
 async def supervise_processes(
     arguments: Sequence[str],
     count: int,
@@ -222,7 +232,7 @@ async def supervise_processes(
             if message := role.message():
                 await on_message(message)
             was_killed = watching is not None and await watching
-            for file in role.files:
+            for file in role.files + role.locks:  # only now may the leases that are left expire
                 os.close(file)
             if stop.is_set() or (may_finish and was_ready and code == 0):
                 return False

@@ -1,7 +1,11 @@
-"""Whether the workers of this host respond, for `tidelog doctor --only worker`.
+"""Which processes of this host respond, and which have died (docs/contract/jobs.md#dead-processes).
 
-Each worker has a file in the temporary folder. It updates the file's time and holds a lock on it. The system
-releases the lock when the process ends, even if it is killed.
+Each holds a lock on a file in the temporary folder, and updates the file's time. The system releases the lock
+when the process ends, even if it is killed.
+
+The files of `tidelog doctor --only worker` prove no death: a process loses their `lockf` when it closes any
+descriptor of the file. So `watch_neighbours` has its own files, with `flock`. Such a file proves a death if
+it is unlocked, still exists, and names its owner, who writes that name only after it has taken the lock.
 """
 
 from __future__ import annotations
@@ -10,12 +14,23 @@ import asyncio
 import fcntl
 import logging
 import os
+import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
+from io import FileIO
+from itertools import count
 from pathlib import Path
+from random import SystemRandom
 from tempfile import gettempdir
-from typing import IO, Final
+from typing import IO, Final, TypeAlias
+from uuid import uuid4
+from weakref import WeakSet
+
+from tidelog_events.errors import TidelogError
+
+ReportDeath: TypeAlias = Callable[[str], Awaitable[None]]
 
 _logger: Final = logging.getLogger("tidelog.liveness")
 
@@ -24,6 +39,17 @@ _UPDATE_SECONDS: Final = 20.0
 """How often a worker touches its file. The interval is long because each touch causes a write to disk."""
 _STALE_SECONDS: Final = 60.0
 """Unlocked files are removed after this time. The delay protects a new file until its worker locks it."""
+_CHECK_SECONDS: Final = 1.0
+_CHECKS_PER_SWEEP: Final = 60
+_MAX_LIVING: Final = 5
+"""A check ends after so many living neighbours, so the work of a host grows only linearly with its
+processes. The order is random, so together they miss a death in fewer than 1 of 100 rounds."""
+_ABANDONED_SECONDS: Final = 3_600.0
+"""After this time, anybody may delete an unlocked file, because its installation has not come back."""
+
+_open_files: Final[WeakSet[FileIO]] = WeakSet()
+# A forked child shares each `flock`, and would hide the death of its parent.
+os.register_at_fork(after_in_child=lambda: list(map(FileIO.close, _open_files)))
 
 
 async def report_liveness(worker_id: str) -> None:
@@ -49,6 +75,12 @@ def _file_of(worker_id: str) -> Iterator[IO[bytes]]:
             path.unlink(missing_ok=True)
 
 
+def remove_file_of(worker_id: str) -> None:
+    """Delete the file that `report_liveness` has left behind in a worker that is known to be dead."""
+    with suppress(OSError):
+        Path(gettempdir(), f"{_PREFIX}{worker_id}").unlink()
+
+
 def silent_seconds() -> dict[str, float]:
     """For each running worker of this host, the seconds since it updated its file."""
     found: dict[str, float] = {}
@@ -63,3 +95,98 @@ def silent_seconds() -> dict[str, float]:
                 if silent > _STALE_SECONDS:  # the worker was killed
                     path.unlink()
     return found
+
+
+async def watch_neighbours(
+    scope: str, owner: str, report: ReportDeath, share_lock: Callable[[int], None] | None = None
+) -> None:
+    """Hold a lock file, and report the deaths of the other owners in its scope, until cancelled.
+
+    Args:
+        scope: equal for all who can report each other.
+        owner: what a neighbour passes to its `report` if this process dies.
+        report: gets the owner of a file. If it raises a `TidelogError`, the file stays for a later check.
+        share_lock: gets the descriptor of the file. No death is reported while a duplicate of it is open.
+    """
+    prefix = sha256(f"{_kernel_id()} {scope}".encode()).hexdigest()[:32]
+    try:
+        with _own_folder() as folder, _held_file(folder, f"{prefix}-{uuid4().hex}", owner) as file:
+            if share_lock is not None:
+                share_lock(file.fileno())
+            for check in count():
+                if sweeps := check % _CHECKS_PER_SWEEP == 0:
+                    os.utime(file.fileno())
+                names = [each for each in os.listdir(folder) if sweeps or each.startswith(prefix)]  # noqa: PTH208
+                living = 0
+                while names and (sweeps or living < _MAX_LIVING):
+                    name = names.pop(SystemRandom().randrange(len(names)))
+                    living += await _is_held(folder, name, report if name.startswith(prefix) else None)
+                await asyncio.sleep(_CHECK_SECONDS)
+    except OSError as error:
+        _logger.info("If this process is killed, the others will wait for its timeouts: %s.", error)
+
+
+async def _is_held(folder: int, name: str, report: ReportDeath | None) -> bool:
+    """Whether a file is locked. If not, report its owner and delete it, or delete it if it is abandoned."""
+    with suppress(OSError, TidelogError), _open(folder, name, "r+") as file:
+        status, (owner, _, inode) = (
+            os.fstat(file.fileno()),
+            os.pread(file.fileno(), 4_096, 0).rpartition(b"\n"),
+        )
+        if inode != b"%d" % status.st_ino:  # it is not locked yet, or is a copy
+            report = None
+        if report is not None or time.time() - status.st_mtime > _ABANDONED_SECONDS:
+            if not _lock(file):
+                return True
+            # An owner that stops deletes its file before it unlocks it, as does a neighbour that reports it.
+            if report is not None and os.fstat(file.fileno()).st_nlink:
+                await report(owner.decode(errors="replace"))
+            os.unlink(name, dir_fd=folder)
+    return False
+
+
+@contextmanager
+def _own_folder() -> Iterator[int]:
+    path = Path(gettempdir(), f"tidelog-locks-{os.geteuid()}")
+    path.mkdir(0o700, exist_ok=True)
+    with ExitStack() as stack:
+        stack.callback(os.close, folder := os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
+        if (status := os.fstat(folder)).st_uid != os.geteuid() or status.st_mode & 0o022:
+            raise PermissionError(f"another account can write to {path}")
+        yield folder
+
+
+@contextmanager
+def _held_file(folder: int, name: str, owner: str) -> Iterator[FileIO]:
+    with _open(folder, name, "x") as file:
+        try:
+            with _open(folder, name, "r+") as rival:
+                if not _lock(file) or _lock(rival):
+                    raise OSError("the temporary folder does not support locks")
+            file.write(f"{owner}\n{os.fstat(file.fileno()).st_ino}".encode())
+            yield file
+        finally:
+            if not file.closed:  # otherwise this is a forked child
+                with suppress(FileNotFoundError):
+                    os.unlink(name, dir_fd=folder)
+
+
+def _open(folder: int, name: str, mode: str) -> FileIO:
+    extra = os.O_NOFOLLOW | os.O_NONBLOCK
+    file = FileIO(name, mode, opener=lambda path, flags: os.open(path, flags | extra, 0o600, dir_fd=folder))
+    _open_files.add(file)
+    return file
+
+
+def _lock(file: FileIO) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+def _kernel_id() -> str:
+    """Hosts that share a folder may not see each other's locks."""
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+    return socket.gethostname()

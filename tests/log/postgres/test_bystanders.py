@@ -12,6 +12,7 @@ from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, 
 from tests.log.postgres.test_order import APPEND_WITH_GAPS
 
 from tidelog.log.port import Cleanup, LogError, TopicSpec
+from tidelog.log.postgres.member import remove_members
 from tidelog.log.postgres.moving import Forwarded, MovingLog
 
 HOUR = 3_600
@@ -94,6 +95,15 @@ async def test_a_member_that_leaves_spares_the_other_members_and_groups(log):
     await log.session.fetch("SELECT tidelog_log.renew_member(id, name, 50) FROM tidelog_log.groups")
     await members[0].close()
     assert {each.name: len(each.members) for each in await log.groups("")} == {"a": 1, "b": 2}
+
+
+async def test_removing_a_dead_process_spares_the_members_of_others(log):
+    await log.create_topics([TopicSpec("events", 1)])
+    await (await log.join("a", "events")).close()
+    for member in ("host-1-dead", "host-10-alive"):
+        await log.session.fetch("SELECT tidelog_log.renew_member(id, $1, 50) FROM tidelog_log.groups", member)
+    await remove_members(log.session, "host-1-")
+    assert [member.id for group in await log.groups("") for member in group.members] == ["host-10-alive"]
 
 
 async def test_the_end_of_a_pause_spares_the_pauses_of_other_moves(log, postgres_dsn):

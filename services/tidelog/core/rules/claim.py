@@ -15,11 +15,11 @@ from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import JOB_FIELD_BYTES, Job
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
-from tidelog_events.commands import Claim
+from tidelog_events.commands import Claim, ExpireWorker
 from tidelog_events.identity import JobId
-from tidelog_events.instants import later
+from tidelog_events.instants import Micros, later
 from tidelog_events.jsontext import NULL
-from tidelog_events.replies import ClaimReply, Grant
+from tidelog_events.replies import ClaimReply, Grant, Result
 from tidelog_events.specs import copy_job_spec
 from tidelog_events.states import LEASED
 from tidelog_events.transitions import Leased
@@ -89,6 +89,20 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
             renew(decision, job, command, expiry)
         grants.append(_grant_of(job))
     return grants
+
+
+def expire_worker(decision: Decision, command: ExpireWorker) -> None:
+    """End a dead worker's parked claims, and give it the shortest leases. Their timers then expire them."""
+    expiry = later(decision.now, Micros(1))
+    for _, queue in sorted(decision.state.queues.items()):
+        if (parked := queue.parked.get(command.worker_id)) is not None:
+            decision.state.parking.unpark(queue, parked)
+            _reply(decision, queue, parked.claim, [])
+        held = [one for (owner, _), ids in queue.granted.items() if owner == command.worker_id for one in ids]
+        for job in map(decision.state.jobs.whole, sorted(held)):
+            if job.lease_expiry is not None and job.lease_expiry > expiry:
+                renew(decision, job, command, expiry)
+    decision.reply(command, Result.OK)
 
 
 def serve_parked(decision: Decision) -> None:

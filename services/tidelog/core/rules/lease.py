@@ -10,7 +10,7 @@ from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import lease_expired, no_time_for_retry, too_many_expiries
-from tidelog_events.commands import Claim, Heartbeat, LeaseRow, Report, StepCommand
+from tidelog_events.commands import Claim, ExpireWorker, Heartbeat, LeaseRow, Report, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.jsontext import NULL, JsonBytes
@@ -40,12 +40,12 @@ def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow | StepComm
 def renew(
     decision: Decision,
     job: Job,
-    command: Claim | Heartbeat,
+    command: Claim | Heartbeat | ExpireWorker,
     expiry: Instant,
     progress: Progress | None = None,
     notes: tuple[StepNote, ...] = (),
 ) -> None:
-    """Extend the lease of a job."""
+    """Set when the lease of a job expires."""
     fields = decision.fact_fields(job, command.actor)
     worker_id = command.worker_id
     decision.emit(

@@ -36,6 +36,7 @@ from aiokafka.protocol.admin import (
 )
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.commit import OffsetFetchRequest
+from aiokafka.protocol.group import LeaveGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from tidelog.log.adapter import (
@@ -330,6 +331,17 @@ class KafkaAdmin:
 
         if await self._retry(f"deleting the consumer group {name!r}", request) == NonEmptyGroup.errno:
             raise group_in_use(name)
+
+    async def remove_members(self, group: str, prefix: str) -> None:
+        """Leave a group for the members of a dead process. It needs the same ACL as joining the group."""
+
+        async def request() -> None:
+            coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, group)
+            for member in (await self._describe_group(group)).members:
+                if member.id.startswith(prefix):  # if this is refused, its session expires
+                    await self._send(LeaveGroupRequest(group, member.id), coordinator)
+
+        await self._retry(f"removing a dead member from the group {group!r}", request)
 
     async def _find_missing(self, by_name: Mapping[str, TopicSpec]) -> list[str]:
         """The names of the topics that do not exist. Raises `TopicMismatch` for one that differs."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar, cast
 
 from tidelog.log.epochs import EpochLog
@@ -89,6 +90,9 @@ class KafkaLog(Log, EpochLog):
     async def partitions(self, topic: str) -> int:
         self._check_open()
         return await self._admin.partitions(topic)
+
+    async def fingerprint(self, topic: str) -> str | None:
+        return (await self.topic_ids([topic])).get(topic) or None
 
     async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:
         self._check_open()
@@ -184,7 +188,11 @@ class KafkaLog(Log, EpochLog):
     async def join_with_copies(self, group: str, topic: str, copies: Copies | None) -> Member:
         self._check_open()
         await self._admin.partitions(topic)
-        return await self._register(await KafkaMember.join(self._connection, group, topic, copies))
+        scope = None if copies is None else await self.fingerprint(topic)  # leases wait only for engines
+        member = await self._register(await KafkaMember.join(self._connection, group, topic, copies))
+        if scope is not None:
+            member.watch_neighbours(f"{scope} {group}", partial(self._admin.remove_members, group))
+        return member
 
     async def close(self) -> None:
         if self._closed:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
+from uuid import uuid4
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
@@ -22,6 +23,7 @@ from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group
 from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
 from tidelog.util.clock import cancel_and_wait
+from tidelog.util.liveness import ReportDeath, watch_neighbours
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
@@ -68,6 +70,9 @@ class KafkaMember(SignalledMember):
         self._connection = connection
         self._group = group
         self._topic = topic
+        self._client_id = f"tidelog-{uuid4().hex[:12]}-{process_name()}"
+        """The prefix of its member ids, unless the settings name a client id."""
+        self._watching: asyncio.Task[None] | None = None
         self._end = asyncio.Event()
         self._thread = LoopThread[None](f"tidelog group {group}")
         self._thread.start(lambda: _serve_until(self._end))
@@ -132,6 +137,10 @@ class KafkaMember(SignalledMember):
             self._assignor.declined = partitions
             self._thread.call_soon(self._tell_group)
 
+    def watch_neighbours(self, scope: str, remove: ReportDeath) -> None:
+        """Until `close`, pass the prefix of each member of this host that has died to `remove`."""
+        self._watching = asyncio.create_task(watch_neighbours(scope, self._client_id, remove))
+
     def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
         self._reporting = asyncio.create_task(self._report(offsets))
 
@@ -156,6 +165,8 @@ class KafkaMember(SignalledMember):
             self.closed = True
             if self._reporting is not None:
                 self._reporting.cancel()
+            if self._watching is not None:
+                self._watching.cancel()
             try:
                 await self._thread.run(self._leave())
             finally:
@@ -177,7 +188,7 @@ class KafkaMember(SignalledMember):
 
     async def _connect(self) -> None:
         client = AIOKafkaConsumer(
-            **self._connection.options(f"tidelog-{process_name()}"),  # the prefix of the member id
+            **self._connection.options(self._client_id),
             group_id=self._group,
             partition_assignment_strategy=[self._assignor],
             session_timeout_ms=round(self._connection.session_seconds * 1_000),

@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import msgspec
 
-from tidelog.log.adapter import SignalledMember, process_name
+from tidelog.log.adapter import SignalledMember
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, LogUnavailable
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
 from tidelog.log.postgres.topics import Topic
@@ -46,11 +46,17 @@ _LIVING_WITH_COPIES: Final = "SELECT * FROM tidelog_log.living_copies($1)"
 _KNOWS_COPIES: Final = "SELECT to_regproc('tidelog_log.renew_copies') IS NOT NULL"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
+_REMOVE: Final = "DELETE FROM tidelog_log.members WHERE starts_with(member, $1) RETURNING group_id"
 
 
 def group_channel(group_id: int) -> str:
     """The NOTIFY channel for changes to a group's partition assignment."""
     return f"{SCHEMA}_group_{group_id}"
+
+
+async def remove_members(session: Session, prefix: str) -> None:
+    """Remove the members of a dead process from all groups, and wake the others to take their partitions."""
+    session.notify(group_channel(group_id) for (group_id,) in await session.fetch(_REMOVE, prefix))
 
 
 def copies_in(row: Record) -> Copies | None:
@@ -84,12 +90,14 @@ class _Roster:
 class PostgresMember(SignalledMember):
     """Sends heartbeats, and rebalances the group when members come or go. Create it with `join`."""
 
-    def __init__(self, session: Session, topic: Topic, group_id: int, copies: Copies | None) -> None:
+    def __init__(
+        self, session: Session, prefix: str, topic: Topic, group_id: int, copies: Copies | None
+    ) -> None:
         super().__init__()
         self._session = session
         self._partitions = len(topic.partition_ids)
         self._group_id = group_id
-        self.id = f"{process_name()}-{uuid4().hex}"
+        self.id = prefix + uuid4().hex[:16]
         self._assigned: frozenset[int] = frozenset()
         self._wake = asyncio.Event()
         self._beating: asyncio.Task[None] | None = None
@@ -104,10 +112,12 @@ class PostgresMember(SignalledMember):
         """It counts from the start of a heartbeat, because an outage may hold up the responses."""
 
     @classmethod
-    async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
-        """Become a member of a group, which is created if it does not exist."""
+    async def join(
+        cls, session: Session, prefix: str, group: str, topic: Topic, copies: Copies | None
+    ) -> PostgresMember:
+        """Become a member of a group, which is created if it does not exist. The id begins with `prefix`."""
         ((group_id,),) = await session.fetch(_GROUP, group, topic.id)
-        member = cls(session, topic, group_id, copies)
+        member = cls(session, prefix, topic, group_id, copies)
         await member._beat()
         session.subscribe([group_channel(group_id)], member._hear)
         member._beating = asyncio.create_task(member._keep_beating(), name=f"tidelog group {group}")

@@ -8,6 +8,7 @@ import logging
 import os
 import secrets
 import socket
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from tidelog.client.client import Client
@@ -58,6 +59,7 @@ class Worker:
         metrics: counts attempts. None without `--metrics`.
         limits: when it retires.
         probe: answers for the worker, if anybody asks.
+        share_lock: passes the worker's lock file to a supervisor, which then delays the report of its death.
 
     Raises:
         BadDispatch: there is no queue to serve, or a queue or weight is invalid.
@@ -75,6 +77,7 @@ class Worker:
         metrics: WorkerMetrics | None = None,
         limits: WorkerLimits = NO_LIMITS,
         probe: Probe | None = None,
+        share_lock: Callable[[int], None] | None = None,
     ) -> None:
         self._registry = registry
         self._settings = settings
@@ -83,7 +86,9 @@ class Worker:
         self._metrics = metrics
         self._policy = settings.policy(registry.queues)
         self._worker_id = new_worker_id()
-        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy, limits, registry, probe)
+        self._pump = Pump(
+            open_log, topics, self._worker_id, settings, self._policy, limits, registry, probe, share_lock
+        )
 
     @property
     def worker_id(self) -> WorkerId:
