@@ -26,6 +26,7 @@ from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_projections.errors import ProjectionUnavailable, SequenceGap
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
+from tidelog_projections.versions import SWAP_LOCK
 
 
 def raw(value: bytes | None) -> NewRecord:
@@ -65,6 +66,18 @@ async def test_two_projectors_share_the_partitions_and_one_takes_over(projection
             assert await records_after_a_job_in_each_partition("shared") == (1, 1)
         assert await records_after_a_job_in_each_partition("later") == (2, 0)
     await other_log.close()
+
+
+async def test_a_stop_does_not_wait_for_a_check_of_the_positions(dsn: str, tables: Tables) -> None:
+    """On a silent server, that check would take a minute."""
+    story = story_of(1)
+    log = await log_of(story)
+    async with await Projection.connect(dsn, statement_seconds=100 * BOUND) as projection:
+        async with at_work(Projector(log, TOPICS, projection)) as task:
+            await reach(projection, story)
+            await tables.connection.execute(f"SELECT pg_advisory_lock({SWAP_LOCK})")
+            await tables.until_blocking()
+        assert not task.cancelled()
 
 
 async def test_a_stopped_projector_reads_what_is_in_the_log(projection: Projection) -> None:

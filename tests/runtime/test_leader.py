@@ -14,7 +14,7 @@ import asyncpg
 import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import create_database, drop_database, in_database
-from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, threads, until, work  # noqa: F401
 from tests.runtime.test_start_in_outage import refusing
 
 from tidelog import JobContext, ReplyTimeout, SendUnconfirmed, TidelogError, health, running
@@ -136,7 +136,7 @@ class Faults:
 def apps(settings, monkeypatch):
     """Three processes of one host, which lose their patience sooner."""
     monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 1.0)
-    monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (1.0, 1.0))
+    monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (2.0, 2.0))
     return [shop(settings.model_copy()) for _ in range(3)]
 
 
@@ -180,10 +180,13 @@ async def test_an_idle_process_notices_that_the_engines_have_fallen_silent(apps,
 
 
 async def test_a_fault_of_all_processes_starts_only_one_deputy(apps, monkeypatch, caplog):
+    monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (10 * SECONDS,) * 2)
     faults = Faults(monkeypatch, "projector")
     faults.failing.update(id(each.settings) for each in apps)
     async with running(apps[0]), running(apps[1]), running(apps[2]) as client:
-        await until(lambda: caplog.text.count("It restarts in 2 s") >= 2)
+        await until(
+            lambda: "runs its roles too" in caplog.text and caplog.text.count("It restarts in 2 s") >= 2
+        )
         await client.enqueue("work", timeout=SECONDS)
         assert caplog.text.count("runs its roles too") == 1
 
@@ -203,9 +206,9 @@ async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, ca
                 )
             )
             with monkeypatch.context() as impatient:
-                impatient.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 0)
+                impatient.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 0.5)
                 [path], lines = lock_files(apps[0].settings), set()
-                await until(lambda: lines.add(path.read_bytes()) or len(lines) > 2)  # many polls have passed
+                await until(lambda: lines.add(path.read_bytes()) or len(lines) > 4)  # many polls have passed
         assert "runs its roles too" not in caplog.text
 
 
@@ -239,3 +242,18 @@ async def test_a_deputy_that_stops_keeps_its_engine_until_its_jobs_have_ended(ap
         await client.enqueue(last.job(), timeout=SECONDS)
         await began.wait()
     assert len(replies) == 1
+
+
+async def test_a_leader_that_was_replaced_gives_its_successor_time_before_it_stands_in(
+    settings, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 4.0)
+    async with running(shop(settings)):
+        [path], lines = lock_files(settings), set()
+        await until(
+            lambda: lines.add(path.read_bytes()) or len(lines) > 12
+        )  # it has led for longer than that
+        with (tmp_path / "new").open("wb") as new:
+            assert try_lock(new)
+            (tmp_path / "new").replace(path)
+            await until(lambda: not threads("engine"))

@@ -96,7 +96,7 @@ class _Candidate:
         # `health` does not name a projector that waits for Postgres, but a deputy may be able to reach it.
         self._probes = [probe for probe in (engine, projector) if probe] or [self._worker]
         self._leads = self._has_started = False
-        self._content_at, self._needed_until = time.monotonic(), -inf
+        self._content_at = self._followed_at = self._needed_until = -inf
         self._stays, self._stay = ExponentialDelay(*_STAY_SECONDS), 0.0
 
     def problems(self) -> Mapping[str, str]:
@@ -136,8 +136,10 @@ class _Candidate:
             self._deputy.release()
             return True
         now = time.monotonic()
+        # A process that has led or was frozen until now has not watched this leader.
+        is_new, self._followed_at = now - self._followed_at > _PATIENCE_SECONDS / 2, now
         is_answered = "engine" not in self._roles or self._worker.asked_at == inf
-        if self._worker.problem or (self._lock.works and is_answered):
+        if is_new or self._worker.problem or (self._lock.works and is_answered):
             self._content_at = now
         if now - self._content_at > _PATIENCE_SECONDS:
             if now > self._needed_until:

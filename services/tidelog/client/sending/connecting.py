@@ -10,9 +10,13 @@ from typing import Final
 from tidelog.client.sending.exchange import Exchange
 from tidelog.log.address import is_outage
 from tidelog.log.port import LogUnavailable
-from tidelog.util.clock import Backoff, pause
+from tidelog.util.clock import Reminder, pause
 
 _logger: Final = logging.getLogger("tidelog.client.client")
+
+_RETRY_SECONDS: Final = 0.5
+_REFUSED_SECONDS: Final = 10.0
+"""Many failed sign-ins may lock the account."""
 
 
 class Connecting:
@@ -34,7 +38,7 @@ class Connecting:
 
     async def run(self) -> None:
         """Try until the log responds."""
-        backoff = Backoff(longest=0.5)
+        reminder = Reminder()
         try:
             while not self._partitions:
                 try:
@@ -43,8 +47,9 @@ class Connecting:
                 except Exception as error:  # noqa: BLE001  `check` raises it, and calls name it
                     self._error = error
                     self._has_tried.set()
-                    await asyncio.sleep(backoff.take())
-                    _logger.log(backoff.log_level, "The client waits for the log. %s", error)
+                    is_refused = isinstance(error, LogUnavailable) and not is_outage(error)
+                    await asyncio.sleep(_REFUSED_SECONDS if is_refused else _RETRY_SECONDS)
+                    _logger.log(reminder.log_level, "The client waits for the log. %s", error)
         finally:
             self._has_tried.set()
             self._is_over.set()

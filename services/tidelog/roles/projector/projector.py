@@ -219,7 +219,8 @@ class Projector:
         try:
             while not stop.is_set() and member.assignment == assigned:
                 self._raise_if_all_stopped(assigned)
-                await self._check_positions(assigned)
+                if time.monotonic() - self._checked_at >= _CHECK_SECONDS:
+                    await unless_stopped(stop, self._check_positions(assigned))
                 if reader is None:
                     await listener.release()
                     await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
@@ -285,8 +286,6 @@ class Projector:
 
         Postgres loses its newest commits in a crash. On a quiet partition, no later batch would reveal that.
         """
-        if time.monotonic() - self._checked_at < _CHECK_SECONDS:
-            return
         self._checked_at = time.monotonic()
         await self._projection.read(begin, SCHEMA)  # `tidelog restore` notices projectors by this lock
         stored = await self._projection.positions()
