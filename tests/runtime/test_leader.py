@@ -84,7 +84,7 @@ async def test_equal_settings_that_lead_to_other_databases_have_a_leader_each(
 
 
 async def test_a_role_that_may_not_identify_the_cluster_still_leads(settings, monkeypatch):
-    monkeypatch.setattr("tidelog.runtime.leader._CLUSTER", "SELECT 1 / 0")
+    monkeypatch.setattr("tidelog.log.postgres.log._DATABASE_ID", "SELECT 1 / 0")
     async with running(shop(settings)) as client:
         await work(client)
 

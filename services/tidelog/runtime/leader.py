@@ -15,7 +15,7 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from math import inf
@@ -29,12 +29,9 @@ from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.lock_file import LockFile
 from tidelog.runtime.restarting import restarting
 from tidelog.runtime.roles import OpenRole, Role, on_own_loop
-from tidelog.settings import Settings
 from tidelog.util.clock import pause
 from tidelog.util.together import meanwhile
 from tidelog_events.backoff import ExponentialDelay
-from tidelog_events.errors import TidelogError
-from tidelog_projections.projection import Projection
 
 _logger: Final = logging.getLogger("tidelog")
 
@@ -44,26 +41,17 @@ _PATIENCE_SECONDS: Final = 10.0
 _STAY_SECONDS: Final = (30.0, 3_600.0)
 """How long a deputy stays after it was last needed. It doubles each time, since a deputy's own answers hide a
 leader that gives none."""
-_CLUSTER: Final = "SELECT system_identifier, current_database() FROM pg_control_system()"
-
-
-async def databases_of(settings: Settings) -> list[object]:
-    """Identify the databases of an installation. Equal settings may lead to others in another process."""
-    found: list[object] = []
-    for address in sorted({settings.postgres, *([] if settings.kafka else [settings.log])}):
-        async with await Projection.connect(address) as tables:
-            found.append(tables.address)  # with what libpq's variables and the service file have added
-            with suppress(TidelogError):  # an administrator may have revoked the function
-                found += (await tables.read(lambda connection: connection.fetch(_CLUSTER)))[0]
-    return found
 
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """A process that takes part. `watch` gets the problems of the roles, wherever they run."""
+    """A process that takes part. `watch` gets the problems of the roles, wherever they run.
+
+    `log_id` tells installations apart, since equal settings may lead to another log in another process.
+    """
 
     app: App
-    databases: list[object]
+    log_id: str
     worker: PingingProbe
     watch: RoleWatch
 
@@ -82,14 +70,14 @@ class Election:
 
 
 class _Candidate:
-    """Only processes with the same application, roles, settings and databases can stand in for each other."""
+    """Only processes with the same application, roles, settings and log can stand in for each other."""
 
     def __init__(
         self, process: Election, roles: Mapping[str, OpenRole], engine: Probe | None, projector: Probe | None
     ) -> None:
         app, folder = process.app, Path(process.app.settings.store)
         values = [each for each in app.settings if isinstance(each[1], str | int | float | tuple)]
-        name = sha256(repr((app.name, sorted(roles), values, process.databases)).encode()).hexdigest()[:12]
+        name = sha256(repr((app.name, sorted(roles), values, process.log_id)).encode()).hexdigest()[:12]
         self._lock, self._deputy = LockFile(folder / f"leader.{name}"), LockFile(folder / f"deputy.{name}")
         self._roles, self._worker = roles, process.worker
         self._watch = RoleWatch([engine] if engine else [])

@@ -24,7 +24,7 @@ from tidelog.runtime.assembly import Assembly, preparing
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.initialising import initialise
-from tidelog.runtime.leader import Election, databases_of
+from tidelog.runtime.leader import Election
 from tidelog.runtime.monitor_role import monitor_beside
 from tidelog.runtime.observer_role import SelectedObservers, select_observers
 from tidelog.runtime.restarting import restarting
@@ -99,7 +99,9 @@ class RunningRoles:
             sharing: OpenRole = partial(together, {})
             if isinstance(probe, PingingProbe):
                 watch.others.append(partial(_silence, probe))
-                election = Election(app, await databases_of(app.settings), probe, watch)
+                async with open_log(app.settings) as log:
+                    log_id = await log.fingerprint(app.settings.topics.commands) or log.address
+                election = Election(app, log_id, probe, watch)
                 for group in _servers(roles, election):
                     await enter(restarting(group, watch))
                 if observers.sharing:

@@ -132,7 +132,7 @@ async def test_a_wrong_password_or_certificate_is_rejected(secured: SecuredListe
 async def test_an_expired_token_or_a_failing_provider_is_an_error(secured, provider, error, match) -> None:
     with pytest.raises(error, match=match) as raised:
         await KafkaLog.open(secured.address, with_tokens(secured, kafka_sasl_token_provider=provider))
-    assert is_outage(raised.value) == ("failed: it" in match)  # the provider's service may be away
+    assert not is_outage(raised.value)
 
 
 async def test_a_failed_sign_in_closes_its_socket_without_waiting_for_the_broker(secured) -> None:

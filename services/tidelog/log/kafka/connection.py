@@ -27,7 +27,7 @@ from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.sign_ins import SignIns
 from tidelog.log.kafka.throttling import Throttling
 from tidelog.log.kafka.tls import reloading_context
-from tidelog.log.kafka.tokens import NoToken, TokenRejected, Tokens, tokens_for
+from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
 from tidelog.log.traffic import Traffic
 
@@ -132,7 +132,7 @@ class Connection:
             return denied
         if isinstance(error, NoToken):
             refused = LogUnavailable(f"The token provider for {self.address} failed: {error.args[0]}.")
-            refused.is_refusal = isinstance(error, TokenRejected)
+            refused.is_refusal = True
             return refused
         if answer := known_answer(error) or (None if client is None else broker_client(client).last_refusal):
             return LogUnavailable(f"{self.address} refused requests while {action}. {answer}")
@@ -143,7 +143,7 @@ class Connection:
             reason, detail = "failed", f": {error}"
         if failure := self.sign_ins.failure:
             refused = LogUnavailable(f"{self.address} failed while {action}{detail}. {failure}")
-            refused.is_refusal = self.sign_ins.is_refused
+            refused.is_refusal = True
             return refused
         if (error is None or isinstance(error, TimeoutError)) and (cause := self.throttling.cause):
             return LogUnavailable(f"{self.address} was too slow while {action}. {cause}")

@@ -28,8 +28,6 @@ class SignIns:
     def __init__(self, security: KafkaSecurity) -> None:
         self._security = security
         self._broker, self._failure, self._failed_at = "", "", -inf
-        self.is_refused = False
-        """Whether the `failure` is one that waiting does not change. A token provider may be away."""
         self._log_from = inf  # before the first success, the caller gets the error at once
 
     @property
@@ -41,7 +39,7 @@ class SignIns:
         """Record how an attempt to connect has ended."""
         now = time.monotonic()
         if error is not None and (reason := self._explain(error)):
-            self._broker, self._failed_at, self.is_refused = broker, now, type(error) is not NoToken
+            self._broker, self._failed_at = broker, now
             self._failure = f"Cannot sign in to the broker {broker}: {reason}."
             if now >= self._log_from:
                 self._log_from = now + _LOG_SECONDS

@@ -25,10 +25,6 @@ class NoToken(KafkaError):  # type: ignore[misc] # aiokafka ships no types
     retriable = True
 
 
-class TokenRejected(NoToken):
-    """The provider works, but the broker does not accept its token."""
-
-
 class Tokens(AbstractTokenProvider):  # type: ignore[misc] # aiokafka ships no types
     """Calls a token provider for each new connection. A plain function runs in a thread."""
 

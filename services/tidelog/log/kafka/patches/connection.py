@@ -4,7 +4,7 @@ import asyncio
 
 from aiokafka.conn import AIOKafkaConnection, CloseReason, OAuthAuthenticator
 
-from tidelog.log.kafka.tokens import TokenRejected
+from tidelog.log.kafka.tokens import NoToken
 
 
 class CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
@@ -28,5 +28,5 @@ class CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka sh
 class _Authenticator(OAuthAuthenticator):  # type: ignore[misc] # aiokafka ships no types
     async def step(self, payload: bytes | None) -> object:
         if payload and b'"status"' in payload:  # RFC 7628, section 3.2.2
-            raise TokenRejected(f"the broker rejected its token with {payload.decode(errors='replace')}")
+            raise NoToken(f"the broker rejected its token with {payload.decode(errors='replace')}")
         return await super().step(payload)
