@@ -62,7 +62,9 @@ class _Engines:
 
     async def start(self, disk: str) -> None:
         """Start an engine, and wait until each has its share, and a copy of the rest."""
-        role = running(["engine"], self._address, self._topics, f"{self._folder}/{disk}")
+        # As on two hosts, the other engine cannot tell from a lock file that this one was killed.
+        temporary = self._stack.enter_context(TemporaryDirectory())
+        role = running(["engine"], self._address, self._topics, f"{self._folder}/{disk}", TMPDIR=temporary)
         self.running[disk] = await self._stack.enter_async_context(role)
         await self._settle()
 

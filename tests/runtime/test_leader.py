@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import logging
+import os
+import subprocess
+import sys
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import asyncpg
+import orjson
 import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import create_database, drop_database, in_database
@@ -257,3 +261,42 @@ async def test_a_leader_that_was_replaced_gives_its_successor_time_before_it_sta
             assert try_lock(new)
             (tmp_path / "new").replace(path)
             await until(lambda: not threads("engine"))
+
+
+FORKS = """
+import os, pathlib, sys
+from tidelog.runtime.lock_file import LockFile
+
+lock = LockFile(pathlib.Path(sys.argv[1]))
+assert lock.hold()
+if not os.fork():
+    print(flush=True)
+sys.stdin.read()
+os._exit(0)
+"""
+
+
+def test_a_forked_child_neither_frees_the_lock_nor_keeps_it_after_its_parents_death(tmp_path):
+    successor, pipe = LockFile(path := tmp_path / "leader"), subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", FORKS, path], stdin=pipe, stdout=pipe) as leader:
+        leader.stdout.readline()
+        assert not successor.hold()
+        leader.kill()
+        leader.wait()
+        assert successor.hold()
+        successor.release()
+
+
+async def test_leaders_that_follow_each_other_each_get_their_time(settings, tmp_path, monkeypatch, caplog):
+    """Otherwise the wait for a leader that hangs would also start a deputy beside its successor."""
+    monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 2.0)
+    async with running(app := shop(settings)):
+        [path] = lock_files(settings)
+        with (tmp_path / "new").open("wb", buffering=0) as new:
+            assert try_lock(new)
+            (tmp_path / "new").replace(path)
+            for holder in range(30):
+                os.pwrite(new.fileno(), orjson.dumps([0, {"engine": str(holder)}, False, holder]) + b"\n", 0)
+                await until(lambda holder=holder: health(app).problems.get("engine") == str(holder))
+            assert "runs its roles too" not in caplog.text
+            await until(lambda: "runs its roles too" in caplog.text)

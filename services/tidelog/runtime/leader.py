@@ -85,6 +85,7 @@ class _Candidate:
         self._probes = [probe for probe in (engine, projector) if probe] or [self._worker]
         self._leads = self._has_started = False
         self._content_at = self._followed_at = self._needed_until = -inf
+        self._followed = 0
         self._stays, self._stay = ExponentialDelay(*_STAY_SECONDS), 0.0
 
     def problems(self) -> Mapping[str, str]:
@@ -124,8 +125,9 @@ class _Candidate:
             self._deputy.release()
             return True
         now = time.monotonic()
-        # A process that has led or was frozen until now has not watched this leader.
-        is_new, self._followed_at = now - self._followed_at > _PATIENCE_SECONDS / 2, now
+        # Each leader gets its time, counted while this process neither leads nor is frozen.
+        is_new = self._followed != self._lock.holder or now - self._followed_at > _PATIENCE_SECONDS / 2
+        self._followed, self._followed_at = self._lock.holder, now
         is_answered = "engine" not in self._roles or self._worker.asked_at == inf
         if is_new or self._worker.problem or (self._lock.works and is_answered):
             self._content_at = now

@@ -1,8 +1,7 @@
 """The file that the leader of a host locks. The kernel frees the lock when the process ends.
 
-The leader keeps writing the state of its roles into the file. If the file stays the same, the leader hangs,
-or a forked child has inherited its lock. Another process then replaces the file, and the old leader stops its
-roles when it notices that.
+The leader keeps writing the state of its roles into the file. If the file stays the same, the leader hangs.
+Another process then replaces the file, and the old leader stops its roles when it notices that.
 """
 
 from __future__ import annotations
@@ -13,12 +12,14 @@ import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from io import FileIO
 from math import inf
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 import orjson
 
+from tidelog.util.liveness import closed_in_children
 from tidelog.util.private import create_folder
 
 _logger: Final = logging.getLogger("tidelog")
@@ -33,14 +34,15 @@ class LockFile:
     Attributes:
         problems: those that another holder has written. None until it has opened its roles.
         works: whether that holder has written that all its roles work.
+        holder: its process id.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file: BinaryIO | None = None
+        self._file: FileIO | None = None
         self._seen, self._seen_at, self._looked_at = b"", -inf, -inf
         self.problems: dict[str, str] | None = None
-        self.works = False
+        self.works, self.holder = False, 0
 
     def hold(self) -> bool:
         """Keep the lock or try to take it. Returns whether this process should lead."""
@@ -58,6 +60,7 @@ class LockFile:
                 return False
             else:
                 self._file = file
+                closed_in_children.add(file)
                 file.truncate()
             finally:
                 if self._file is None:
@@ -70,7 +73,11 @@ class LockFile:
         """Show that the leader is alive."""
         if self._file is not None:
             try:
-                os.pwrite(self._file.fileno(), orjson.dumps([time.monotonic(), problems, works]) + b"\n", 0)
+                os.pwrite(
+                    self._file.fileno(),
+                    orjson.dumps([time.monotonic(), problems, works, os.getpid()]) + b"\n",
+                    0,
+                )
             except OSError:  # on a full disk, the others would replace this leader again and again
                 self.release()
 
@@ -95,7 +102,7 @@ class LockFile:
         if line != self._seen or self._looked_at - looked_at > _HUNG_SECONDS / 2:
             self._seen, self._seen_at = line, time.monotonic()
             with suppress(ValueError, TypeError):  # it is being written
-                _, self.problems, self.works = orjson.loads(line)
+                _, self.problems, self.works, self.holder = orjson.loads(line)
         elif time.monotonic() - self._seen_at > _HUNG_SECONDS:
             _logger.warning("The process that leads Tidelog on this host hangs, so another one takes over.")
             self._seen_at = time.monotonic()

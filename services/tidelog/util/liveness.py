@@ -47,9 +47,9 @@ processes. The order is random, so together they miss a death in fewer than 1 of
 _ABANDONED_SECONDS: Final = 3_600.0
 """After this time, anybody may delete an unlocked file, because its installation has not come back."""
 
-_open_files: Final[WeakSet[FileIO]] = WeakSet()
-# A forked child shares each `flock`, and would hide the death of its parent.
-os.register_at_fork(after_in_child=lambda: list(map(FileIO.close, _open_files)))
+closed_in_children: Final[WeakSet[FileIO]] = WeakSet()
+"""A forked child shares each `flock`, and would hide the death of its parent."""
+os.register_at_fork(after_in_child=lambda: list(map(FileIO.close, closed_in_children)))
 
 
 async def report_liveness(worker_id: str) -> None:
@@ -116,8 +116,9 @@ async def watch_neighbours(
             for check in count():
                 if sweeps := check % _CHECKS_PER_SWEEP == 0:
                     os.utime(file.fileno())
-                names = [each for each in os.listdir(folder) if sweeps or each.startswith(prefix)]  # noqa: PTH208
-                living = 0
+                names, living = list[str](), 0
+                with suppress(OSError):  # the process may be out of descriptors for a moment
+                    names = [each for each in os.listdir(folder) if sweeps or each.startswith(prefix)]  # noqa: PTH208
                 while names and (sweeps or living < _MAX_LIVING):
                     name = names.pop(SystemRandom().randrange(len(names)))
                     living += await _is_held(folder, name, report if name.startswith(prefix) else None)
@@ -174,7 +175,7 @@ def _held_file(folder: int, name: str, owner: str) -> Iterator[FileIO]:
 def _open(folder: int, name: str, mode: str) -> FileIO:
     extra = os.O_NOFOLLOW | os.O_NONBLOCK
     file = FileIO(name, mode, opener=lambda path, flags: os.open(path, flags | extra, 0o600, dir_fd=folder))
-    _open_files.add(file)
+    closed_in_children.add(file)
     return file
 
 
