@@ -31,7 +31,7 @@ FRONTS = {
 @pytest.fixture
 def patient(monkeypatch):
     """On a busy machine, a server that answers must not count as silent."""
-    for module in ("tidelog.app", "tidelog.runtime.running"):
+    for module in ("tidelog.runtime.running", "tidelog.app"):  # the first must import the real function
         monkeypatch.setattr(f"{module}.answer_seconds", lambda _: SECONDS)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -23,7 +23,6 @@ from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group
 from tidelog.log.kafka.patches.lifecycle import broker_client
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
 from tidelog.util.clock import cancel_and_wait
-from tidelog.util.liveness import ReportDeath, watch_neighbours
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
@@ -137,8 +136,10 @@ class KafkaMember(SignalledMember):
             self._assignor.declined = partitions
             self._thread.call_soon(self._tell_group)
 
-    def watch_neighbours(self, scope: str, remove: ReportDeath) -> None:
+    def watch_neighbours(self, scope: str, remove: Callable[[str], Awaitable[None]]) -> None:
         """Until `close`, pass the prefix of each member of this host that has died to `remove`."""
+        from tidelog.util.liveness import watch_neighbours  # clients also run on systems without Unix's locks
+
         self._watching = asyncio.create_task(watch_neighbours(scope, self._client_id, remove))
 
     def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
