@@ -53,7 +53,9 @@ async def _measure(address: str, folder: str, backlog: _Backlog) -> float:
         client = await stack.enter_async_context(Client.open(log, topics))
 
         async def engine(disk: str) -> RunningRole:
-            return await stack.enter_async_context(running(["engine"], address, topics, f"{folder}/{disk}"))
+            temporary = stack.enter_context(TemporaryDirectory())  # it sees no lock file of its predecessor
+            role = running(["engine"], address, topics, f"{folder}/{disk}", TMPDIR=temporary)
+            return await stack.enter_async_context(role)
 
         async def report(what: str, began: float) -> None:
             await client.enqueue(backlog.job(), timeout=_REPLY_SECONDS)

@@ -42,6 +42,7 @@ import sys
 
 import tidelog
 import tidelog.encryption
+import tidelog.log.kafka.log
 import tidelog.outbox
 from tidelog import App, Settings, TidelogError
 from tidelog.testing import Harness, SyncHarness

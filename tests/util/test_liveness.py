@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import signal
@@ -95,6 +96,23 @@ async def deaths(scope: str = "ours", count: int = 1) -> list[str]:
         async with watching(report, scope, count):
             await until(lambda: sum(checks.count(task) > 1 for task in set(checks)) == count)
     return found
+
+
+async def test_the_watch_outlasts_a_moment_without_descriptors(start, monkeypatch):
+    kill(start("dead"))
+    found, usual = [], os.listdir
+
+    def fail_once(_):
+        monkeypatch.setattr(os, "listdir", usual)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def report(owner: str) -> None:
+        found.append(owner)
+
+    monkeypatch.setattr(os, "listdir", fail_once)
+    async with watching(report, "ours", 1):
+        await until(lambda: found)
+    assert found == ["dead"]
 
 
 async def test_a_death_is_reported_once_even_by_many_survivors_in_one_process(start, folder):

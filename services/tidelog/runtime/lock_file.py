@@ -53,6 +53,7 @@ class LockFile:
             if not self._path.parent.is_dir():
                 create_folder(self._path.parent)
             file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b", 0)
+            closed_in_children.add(file)
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -60,7 +61,6 @@ class LockFile:
                 return False
             else:
                 self._file = file
-                closed_in_children.add(file)
                 file.truncate()
             finally:
                 if self._file is None:
@@ -101,6 +101,8 @@ class LockFile:
         # After a break between two looks, an equal line may be that of another holder.
         if line != self._seen or self._looked_at - looked_at > _HUNG_SECONDS / 2:
             self._seen, self._seen_at = line, time.monotonic()
+            if not line:  # a new holder has not written yet
+                self.holder = 0
             with suppress(ValueError, TypeError):  # it is being written
                 _, self.problems, self.works, self.holder = orjson.loads(line)
         elif time.monotonic() - self._seen_at > _HUNG_SECONDS:
