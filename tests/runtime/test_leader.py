@@ -289,6 +289,7 @@ def test_a_forked_child_neither_frees_the_lock_nor_keeps_it_after_its_parents_de
 
 async def test_leaders_that_follow_each_other_each_get_their_time(settings, tmp_path, monkeypatch, caplog):
     """Otherwise the wait for a leader that hangs would also start a deputy beside its successor."""
+    monkeypatch.setattr("tidelog.runtime.lock_file._HUNG_SECONDS", 10 * SECONDS)
     monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 2.0)
     async with running(app := shop(settings)):
         [path] = lock_files(settings)

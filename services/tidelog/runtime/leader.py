@@ -129,7 +129,7 @@ class _Candidate:
         is_new = self._followed != self._lock.holder or now - self._followed_at > _PATIENCE_SECONDS / 2
         self._followed, self._followed_at = self._lock.holder, now
         is_answered = "engine" not in self._roles or self._worker.asked_at == inf
-        if is_new or self._worker.problem or (self._lock.works and is_answered):
+        if is_new or self._lock.is_silent or self._worker.problem or (self._lock.works and is_answered):
             self._content_at = now
         if now - self._content_at > _PATIENCE_SECONDS:
             if now > self._needed_until:

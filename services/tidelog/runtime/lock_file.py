@@ -44,6 +44,11 @@ class LockFile:
         self.problems: dict[str, str] | None = None
         self.works, self.holder = False, 0
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether another holder has stopped writing, and so will soon be replaced."""
+        return time.monotonic() - self._seen_at > _HUNG_SECONDS / 2
+
     def hold(self) -> bool:
         """Keep the lock or try to take it. Returns whether this process should lead."""
         if self._is_current():
