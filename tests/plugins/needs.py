@@ -17,7 +17,16 @@ from tests.providers.programs import Missing
 
 KAFKA = {"kafka", "own_kafka", "java"}
 POSTGRES = {"postgres_server", "own_postgres"}
-PROGRAMS = {"actionlint", "chromium", "docker_compose", "kubectl", "pgbouncer", "promtool", "unshare"}
+PROGRAMS = {
+    "actionlint",
+    "chromium",
+    "docker_compose",
+    "kubectl",
+    "nginx",
+    "pgbouncer",
+    "promtool",
+    "unshare",
+}
 SERVICES = KAFKA | POSTGRES | PROGRAMS
 
 _BY_PARAMETER = {"kafka": "kafka", "postgres": "postgres_server"}

@@ -134,6 +134,11 @@ def kubectl() -> str:
 
 
 @pytest.fixture(scope="session")
+def nginx() -> str:
+    return programs.program("nginx")
+
+
+@pytest.fixture(scope="session")
 def promtool() -> str:
     return programs.program("promtool")
 

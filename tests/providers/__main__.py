@@ -14,14 +14,14 @@ from tests.providers.postgres import packaged_programs
 from tests.providers.programs import BIN, Missing, chromium, docker_compose, find_program, program
 
 
-def _extract_promtool() -> None:
-    """Take it out of the package of Prometheus, whose installation would start a service."""
+def _extract(package: str, path: str) -> None:
+    """Take a program out of a package whose installation would start a service."""
     with tempfile.TemporaryDirectory(dir=CACHE) as name:
         folder = Path(name)
-        apt("download", "prometheus", "-qq", folder=folder)
-        extract = "dpkg-deb --fsys-tarfile *.deb | tar -x ./usr/bin/promtool"
+        apt("download", package, "-qq", folder=folder)
+        extract = f"dpkg-deb --fsys-tarfile *.deb | tar -x ./{path}"
         run(["sh", "-c", extract], INSTALL_SECONDS, folder)
-        (folder / "usr/bin/promtool").rename(BIN / "promtool")
+        (folder / path).rename(BIN / Path(path).name)
 
 
 def _from_conda_forge(name: str, package: str) -> None:
@@ -42,7 +42,8 @@ _INSTALLERS: dict[str, Callable[[], None]] = {
     **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "postgresql")},
     "ip": partial(install, "iproute2"),
     "chromium": partial(install, "chromium-headless-shell"),
-    "promtool": _extract_promtool,
+    "nginx": partial(_extract, "nginx", "usr/sbin/nginx"),
+    "promtool": partial(_extract, "prometheus", "usr/bin/promtool"),
     "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),
     "kubectl": partial(_from_conda_forge, "kubectl", "kubernetes-client"),
     "actionlint": partial(_from_conda_forge, "actionlint", "actionlint"),
