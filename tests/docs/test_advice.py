@@ -8,13 +8,13 @@ from pathlib import Path
 from textwrap import indent
 from types import ModuleType
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from pydantic import BaseModel, FilePath
 from tests.docs.blocks import ROOT, blocks_of
 
-from tidelog import App, InvalidArguments, JobContext, NewJob, Retry, StrictContext, TryAgain
+from tidelog import App, Emitted, InvalidArguments, JobContext, NewJob, Retry, StrictContext, TryAgain
 from tidelog.testing import Harness, SyncHarness
 
 IMAGE = b"\x89PNG\xff"
@@ -23,6 +23,11 @@ IMAGE = b"\x89PNG\xff"
 class Value(BaseModel):
     text: str | None = None
     day: date | None = None
+
+
+def agent_source() -> str:
+    [block] = (each for each in blocks_of(ROOT / "docs/how-to/agents.md") if each.title == "support.py")
+    return block.source
 
 
 def test_try_again_ignores_the_limit_of_attempts_and_raise_failures_raises_it() -> None:
@@ -129,11 +134,10 @@ async def test_the_agent_gets_what_its_tool_has_returned(
 
     is_image = result is IMAGE
     result = BinaryContent(IMAGE, media_type="image/png") if is_image else result
-    [block] = (each for each in blocks_of(ROOT / "docs/how-to/agents.md") if each.title == "support.py")
     support: Any = ModuleType("support")
     support.BinaryContent = BinaryContent
     monkeypatch.setitem(sys.modules, "support", support)
-    exec(block.source.replace("-> Any:\n    return", f"-> {hint}:\n    return"), vars(support))  # noqa: S102
+    exec(agent_source().replace("-> Any:\n    return", f"-> {hint}:\n    return"), vars(support))  # noqa: S102
 
     async def read_terms():
         return result
@@ -148,6 +152,30 @@ async def test_the_agent_gets_what_its_tool_has_returned(
     received, _ = support.agent.run.call_args.kwargs["deferred_tool_results"].calls.values()
     assert type(received) is type(result)
     assert received.data == IMAGE if is_image else received == result
+
+
+async def test_the_agent_skips_a_token_that_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    support: Any = ModuleType("support")
+    monkeypatch.setitem(sys.modules, "support", support)
+    exec(agent_source(), vars(support))  # noqa: S102
+
+    async def events():
+        for token in ("On its", None, " way."):
+            yield support.PartDeltaEvent(index=0, delta=support.TextPartDelta(token))
+
+    async def run(*_, event_stream_handler, **__):
+        await event_stream_handler(None, events())
+        return Mock(output="On its way.", new_messages=list)
+
+    support.agent.run = AsyncMock(wraps=run)
+    async with Harness(support.app) as h:
+        job_id = await h.enqueue(support.answer.job("Where is my cup?", []))
+        updates = [each async for each in h.client.follow(job_id)]
+    assert (updates[-1].state, support.agent.run.call_count) == ("Succeeded", 1)
+    assert [token for each in updates if isinstance(each, Emitted) for token in each.values] == [
+        "On its",
+        " way.",
+    ]
 
 
 @pytest.mark.parametrize("is_packed", [False, True], ids=["waiting", "dead-lettered"])
