@@ -84,6 +84,7 @@ nav:
           - how-to/testing.md
           - how-to/recipes.md
       - Decide when jobs run:
+          - how-to/later.md
           - how-to/dependencies.md
           - how-to/batches.md
           - how-to/workflows.md

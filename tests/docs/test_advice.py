@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from textwrap import indent
 from types import ModuleType
@@ -28,6 +28,25 @@ class Value(BaseModel):
 def agent_source() -> str:
     [block] = (each for each in blocks_of(ROOT / "docs/how-to/agents.md") if each.title == "support.py")
     return block.source
+
+
+def test_a_due_time_needs_a_zone_may_be_past_and_is_not_moved_by_a_second_enqueue() -> None:
+    app, starts = App(edition=2), []
+
+    @app.job("remind")
+    async def remind() -> None:
+        starts.append(h.now - began)
+
+    with SyncHarness(app) as h:
+        began = h.now
+        with pytest.raises(ValueError, match="zone"):
+            h.enqueue(remind.job(), due=began.replace(tzinfo=None))
+        h.enqueue(remind.job(), due=began - timedelta(days=1))
+        for delay in (600, 60):
+            h.enqueue(remind.job(), key="ann", delay=delay)
+        h.cancel(h.enqueue(remind.job(), key="bob", delay=300))
+        h.run_until_idle()
+    assert starts == [timedelta(0), timedelta(seconds=600)]
 
 
 def test_try_again_ignores_the_limit_of_attempts_and_raise_failures_raises_it() -> None:
