@@ -1,4 +1,4 @@
-"""Links work in the repository and on the site, and the site loads nothing from other hosts."""
+"""Links work in the repository and on the site, which finds the guides and loads nothing from other hosts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 from mkdocs.config import load_config
+from playwright.sync_api import expect, sync_playwright
 from ruamel.yaml import YAML
+from tests.cli.running import Process
 from tests.docs.blocks import ROOT
 
 from tidelog.admin.doctor.checks import CHECKS
@@ -99,11 +101,19 @@ def test_the_search_splits_words_at_punctuation() -> None:
     assert {"DLQ", "DoNotRetry", "on_cancel", "0.7.0"} <= set(words)
 
 
-@pytest.mark.slow
-def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
+def test_every_guide_is_in_the_index_of_the_guides() -> None:
+    folder = ROOT / "docs/how-to"
+    listed = {path for path, _ in LINK.findall((folder / "index.md").read_text(encoding="utf-8"))}
+    # The second page only leads the readers of an old error message to a runbook.
+    assert {page.name for page in folder.glob("*.md")} - listed == {"index.md", "restoring-kafka.md"}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The build fails if a page is missing in the navigation or a link is broken."""
+    folder = tmp_path_factory.mktemp("site")
     done = subprocess.run(
-        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)],
+        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(folder)],
         cwd=ROOT,
         env={**os.environ, "NO_MKDOCS_2_WARNING": "1"},
         capture_output=True,
@@ -112,10 +122,60 @@ def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> Non
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    texts = {
-        page: page.read_text(encoding="utf-8")
-        for page in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]
-    }
-    assert all(part in texts[tmp_path / "index.html"] for part in ("StrictContext", "images/steps.webp"))
+    return folder
+
+
+@pytest.mark.slow
+def test_site_is_built_and_loads_nothing_from_other_hosts(site: Path) -> None:
+    texts = {page: page.read_text(encoding="utf-8") for page in [*site.rglob("*.html"), *site.rglob("*.css")]}
+    assert all(part in texts[site / "index.html"] for part in ("StrictContext", "images/steps.webp"))
     found = {page.name: FETCHED.findall(text) for page, text in texts.items()}
     assert {name: links for name, links in found.items() if links} == {}
+
+
+FIRST_RESULTS = {
+    "how-to/retries": ["retry", "retries", "backoff", "timeout"],
+    "how-to/later": ["delay", "later"],
+    "how-to/schedules": ["cron", "schedule", "periodic", "recurring"],
+    "how-to/queues": ["priority", "rate limit", "concurrency", "pause"],
+    "how-to/keys": ["unique", "duplicate", "debounce"],
+    "how-to/web-applications": ["FastAPI", "Flask"],
+    "how-to/django": ["Django"],
+    "how-to/testing": ["test"],
+    "how-to/cancel-and-requeue": ["cancel", "requeue"],
+    "how-to/progress": ["progress"],
+    "how-to/middleware": ["middleware"],
+    "how-to/dashboard": ["dashboard"],
+    # The guides must not hide the pages that answer these searches.
+    "kafka": ["Kafka"],
+    "runbooks/dead-letters": ["dead letter"],
+    "reference/errors": ["ReplyTimeout"],
+    "reference/python": ["enqueue_many"],
+    "reference/settings": ["TIDELOG_PARTITIONS"],
+}
+"""A page, and the searches that must find it first."""
+
+
+def test_the_search_finds_the_guide_first(site: Path, chromium: str, free_port: int) -> None:
+    wanted = {word: f"{page}.html" for page, words in FIRST_RESULTS.items() for word in words}
+    url, found = f"http://127.0.0.1:{free_port}/", {}
+    with (
+        Process.start(
+            [str(free_port), "--bind", "127.0.0.1"], site, {"PYTHONUNBUFFERED": "1"}, "http.server"
+        ) as server,
+        sync_playwright() as playwright,
+    ):
+        assert "Serving HTTP" in server.popen.stdout.readline()
+        flags = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
+        tab = playwright.chromium.launch(executable_path=chromium, args=flags).new_page()
+        tab.goto(url, timeout=100_000)
+        field, results = tab.locator(".md-search__input"), tab.locator(".md-search-result__link")
+        for word in wanted:
+            field.fill(word)
+            field.press("End")  # The search begins when a key is released.
+            link = results.first.get_attribute("href", timeout=60_000)
+            found[word] = link.removeprefix(url).partition("#")[0]
+            field.clear()
+            field.press("End")
+            expect(results).to_have_count(0, timeout=60_000)
+    assert found == wanted
