@@ -23,10 +23,12 @@ ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages
 """Pages that need a Kafka broker."""
 
 AGENTS = ROOT / "docs" / "how-to" / "agents.md"
+PRODUCTION = ROOT / "docs" / "production.md"
 README = ROOT / "README.md"
 TUTORIAL = ROOT / "docs" / "quick-start.md"
-WITH_OWN_TEST = {*ON_KAFKA, *GENERATED, DJANGO_PAGE, AGENTS, README, TUTORIAL}
-"""Pages that `test_page` leaves out. `tests/django_app` follows the page about Django."""
+WITH_OWN_TEST = {*ON_KAFKA, *GENERATED, DJANGO_PAGE, AGENTS, PRODUCTION, README, TUTORIAL}
+"""Pages that `test_page` leaves out. `tests/django_app` follows the page about Django, and
+`test_production_page.py` the one about production."""
 
 WITH_CODE = [page for page in PAGES if page not in WITH_OWN_TEST and blocks_of(page)]
 
