@@ -43,7 +43,8 @@ validation:
 plugins:
   - search:
       # Punctuation ends a word too, so that a search for `on_cancel` finds `ctx.on_cancel(…)`.
-      separator: '[\s\-,:=@()\[\]"/]+|\.(?!\d)'
+      # Short words are dropped, because the search takes each word for a prefix: the "a" in "retry a job" would find "access".
+      separator: '[\s\-,:=@()\[\]"/]+|\.(?!\d)|\b(?:an?|the|to|in|on|of|do|my|[Ii])\b'
 
 hooks: [scripts/docs_site/hooks.py]
 

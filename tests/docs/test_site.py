@@ -134,9 +134,9 @@ def test_site_is_built_and_loads_nothing_from_other_hosts(site: Path) -> None:
 
 
 FIRST_RESULTS = {
-    "how-to/retries": ["retry", "retries", "backoff", "timeout"],
-    "how-to/later": ["delay", "later"],
-    "how-to/schedules": ["cron", "schedule", "periodic", "recurring"],
+    "how-to/retries": ["retry", "retries", "backoff", "timeout", "how do I retry a job"],
+    "how-to/later": ["delay", "later", "delay a job"],
+    "how-to/schedules": ["cron", "schedule", "periodic", "recurring", "every night"],
     "how-to/queues": ["priority", "rate limit", "concurrency", "pause"],
     "how-to/keys": ["unique", "duplicate", "debounce"],
     "how-to/web-applications": ["FastAPI", "Flask"],
