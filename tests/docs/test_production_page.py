@@ -16,7 +16,7 @@ from tidelog.editions import EDITIONS
 from tidelog.log.port import Cleanup
 from tidelog.log.topics import Topics
 from tidelog_events.instants import SECOND
-from tidelog_projections.tables.statistics import HOURS_KEPT
+from tidelog_projections.housekeeping import _KEPT
 
 PRODUCTION = ROOT / "docs" / "production.md"
 ADDRESS = "postgresql://shop:secret@db.example/shop"
@@ -79,8 +79,12 @@ def test_the_table_of_retentions_has_the_defaults_of_the_code() -> None:
         for topic in Topics().specs()
         if topic.cleanup is Cleanup.DELETE
     }
-    tables = {
-        "the statistics of queues": HOURS_KEPT / SECOND,
-        "the audit and the [archive](how-to/history.md#keep-jobs-longer)": None,
+    rows = {
+        "idempotency_keys": "Idempotency-Key",
+        "worker_shares": "an idle worker in the dashboard",
+        "failure_groups": "an empty failure group",
+        "queue_activity": "the statistics of queues",
     }
-    assert shown == settings | topics | tables
+    tables = {rows[delete.split()[2]]: kept / SECOND for delete, kept in _KEPT.items()}
+    forever = {"the audit and the [archive](how-to/history.md#keep-jobs-longer)": None}
+    assert shown == settings | topics | tables | forever
