@@ -140,8 +140,8 @@ class OneProcess:
     def projector(self):
         return at_work(Projector(self.log, self.topics, self.projection))
 
-    def worker(self):
-        chosen, stop = WorkerSettings(quarantine_after=0), StopRequest()
+    def worker(self, **settings):
+        chosen, stop = WorkerSettings(quarantine_after=0, **settings), StopRequest()
         return _running(
             open_worker(self.app, chosen, stop, prune=False, metrics_enabled=False, give_up=print)
         )

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
 import asyncpg
@@ -83,7 +84,11 @@ class Projection:
         self._waker = Waker(postgres)
         self._reached = SharedPoll(self._find_reached, self.wake)
         self._ended = SharedPoll(self._find_ended, self.wake)
-        self._news = SharedPoll(self._find_news)
+        turn = asyncio.Lock()  # one connection serves all followers
+        self._news = SharedPoll(partial(_in_turn, turn, self._find_news))
+        self._offsets = SharedPoll(
+            partial(_in_turn, turn, self._find_offsets), partial(_in_turn, turn, self.wake)
+        )
 
     @classmethod
     async def connect(
@@ -162,7 +167,7 @@ class Projection:
         async with AsyncExitStack() as stack:
             if self._server is not None:
                 stack.push_async_callback(self._server.stop)
-            for part in (self._postgres, self._ended, self._reached, self._news):
+            for part in (self._postgres, self._ended, self._reached, self._news, self._offsets):
                 stack.push_async_callback(part.close)
 
     async def __aenter__(self) -> Self:
@@ -330,6 +335,10 @@ class Projection:
         """
         return await self._reached.wait((partition, sequence), timeout=timeout) is not None
 
+    async def wait_for_offset(self, partition: Partition, offset: int, *, timeout: float) -> bool:
+        """As `wait_for`, for the records before an offset of the log."""
+        return await self._offsets.wait((partition, offset), timeout=timeout) is not None
+
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         """Wait until a job has ended, and return its record. None after `timeout` seconds.
 
@@ -366,5 +375,16 @@ class Projection:
             if sequence <= positions.get(partition, ProjectionPosition(partition)).sequence
         }
 
+    async def _find_offsets(
+        self, wanted: Collection[tuple[Partition, int]]
+    ) -> dict[tuple[Partition, int], Literal[True]]:
+        read = {partition: each.next_offset for partition, each in (await self.positions()).items()}
+        return {(partition, offset): True for partition, offset in wanted if offset <= read.get(partition, 0)}
+
     async def _find_ended(self, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
         return await self.read(queries.ended_jobs, job_ids)
+
+
+async def _in_turn(turn: asyncio.Lock, call: Callable[..., Awaitable[T]], *args: object) -> T:
+    async with turn:
+        return await call(*args)

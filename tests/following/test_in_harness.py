@@ -18,6 +18,7 @@ from tidelog import (
     JobContext,
     JobPurged,
     Retry,
+    Snooze,
     StepFailed,
     StrictContext,
     TryAgain,
@@ -107,6 +108,62 @@ async def test_a_cancelled_job_keeps_its_text(app, slow):
         await h.cancel(job_id)
         reader = await Reader().follow(h, job_id)
     assert (reader.shown, reader.status.state) == ({None: ["one"]}, "Cancelled")
+
+
+async def test_a_cancelled_job_keeps_its_text_if_a_library_raises_an_error_of_its_own(app):
+    @app.job("stream", emits=str)
+    async def stream(ctx: JobContext) -> None:
+        ctx.emit("partial")
+        try:
+            await asyncio.sleep(100)
+        except asyncio.CancelledError:
+            raise ConnectionError("interrupted") from None
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(stream.job())
+        await h.advance(1)
+        await h.cancel(job_id)
+        reader = await Reader().follow(h, job_id)
+    assert (reader.shown, reader.status.state) == ({None: ["partial"]}, "Cancelled")
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_the_record_of_a_loser_that_wins_a_reopened_race_lacks_its_values(app, is_recorded):
+    has_credit = False
+
+    def blocking(ctx) -> str:
+        """A thread that returns after it has lost is recorded."""
+        ctx.cancelled.wait_blocking(2)
+        ctx.emit("slow")
+        return "slow"
+
+    async def cancellable(ctx) -> str:
+        ctx.emit("slow")
+        await asyncio.sleep(2)
+        return "slow"
+
+    slow = blocking if is_recorded else cancellable
+
+    async def fast() -> str:
+        await asyncio.sleep(10 if has_credit else 1)
+        raise GiveUp("no credit")
+
+    @app.job("race", emits=str)
+    async def race(ctx: StrictContext) -> str:
+        return (await ctx.race("models", slow=ctx.step("slow", slow, ctx), fast=ctx.step("fast", fast)))[1]
+
+    reader = Reader()
+    with SyncHarness(app) as h:
+        job_id = h.enqueue(race.job())
+        assert h.wait(job_id).state == "DeadLettered"
+        has_credit = True
+        h.requeue(job_id)
+        for update in h.follow(job_id):
+            reader.apply(update)
+        assert h.result(job_id) == "slow"
+    assert (reader.shown, reader.status.dropped) == (
+        ({}, True) if is_recorded else ({"slow": ["slow"]}, False)
+    )
 
 
 async def test_middleware_that_calls_the_handler_again_withdraws_the_first_call():
@@ -233,6 +290,24 @@ async def test_a_cursor_that_is_passed_to_a_step_leaves_a_gap_too(app, failing_a
 
     reader = await read(app, import_orders)
     assert (reader.shown, reader.status.dropped) == ({"other": [9], "loop": shown}, failing_at == 2)
+
+
+async def test_a_job_that_polls_with_a_cursor_before_it_emits_lacks_nothing(app):
+    @app.job("poll", emits=int)
+    async def poll(ctx: JobContext) -> None:
+        if ctx.attempt == 2:  # it does not touch the cursor
+            raise Snooze(1)
+        if (polls := ctx.cursor or 0) < 3:
+            ctx.save_cursor(polls + 1)
+            raise GiveUp if polls == 2 else Snooze(1)
+        ctx.emit(polls)
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(poll.job())
+        assert (await h.wait(job_id)).state == "DeadLettered"
+        await h.requeue(job_id)
+        reader = await Reader().follow(h, job_id)
+    assert (reader.shown, reader.status.dropped) == ({None: [3]}, False)
 
 
 async def test_a_job_that_ran_before_its_type_declared_emits_lacks_its_values(slow):

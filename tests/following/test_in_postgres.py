@@ -170,6 +170,15 @@ async def test_a_follower_needs_only_the_rights_that_the_contract_lists(role, si
             assert (await Reader().follow(client, job_id)).shown == TALK
 
 
+async def test_waiting_for_a_cancelled_job_needs_no_right_on_the_positions(role, site):
+    await site.sql(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
+    await site.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA tidelog TO {role}")
+    await site.sql(f"REVOKE SELECT ON tidelog.projection_position FROM {role}")
+    await site.client.cancel(job_id := await site.client.enqueue(talker(site.app).job()))
+    async with app_at(site, as_role(site.settings.postgres, role)).client() as client:
+        assert (await client.wait(job_id)).state == "Cancelled"
+
+
 async def test_a_job_succeeds_without_the_right_to_write_and_everybody_is_told(role, site, caplog):
     await site.sql(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
     talk, client = talker(app_at(site, as_role(site.settings.postgres, role))), site.client
@@ -293,20 +302,35 @@ async def test_a_follower_does_not_download_the_values_before_its_cursor(site):
 
 
 async def test_a_follower_continues_behind_several_pages_of_concurrent_steps(site):
-    async def speak(ctx):
-        for number in range(800):
+    @site.app.job("choir", emits=int)
+    async def choir(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.step(f"voice-{number}", ctx.emit, number) for number in range(750)))
+
+    async with site.worker():
+        await site.client.wait(job_id := await site.client.enqueue(choir.job()))
+    updates = [each async for each in site.client.follow(job_id)]
+    assert len(await rows(site)) > 1_400
+    assert [each async for each in site.client.follow(job_id, after=updates[-10].cursor)] == updates[-9:]
+
+
+async def test_concurrent_steps_gather_their_values_as_a_single_step_does(site):
+    async def write(ctx) -> None:
+        for number in range(3_000):
             ctx.emit(number)
             await asyncio.sleep(0)
 
-    @site.app.job("duet", emits=int)
-    async def duet(ctx: StrictContext) -> None:
-        await ctx.gather(ctx.step("high", speak, ctx), ctx.step("low", speak, ctx))
+    @site.app.job("report", emits=int)
+    async def report(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.step(name, write, ctx) for name in "abcd"))
 
     async with site.worker():
-        await site.client.wait(job_id := await site.client.enqueue(duet.job()))
-    updates = [each async for each in site.client.follow(job_id)]
-    assert len(updates) > 1_400
-    assert [each async for each in site.client.follow(job_id, after=updates[-10].cursor)] == updates[-9:]
+        reader = await Reader().follow(site.client, await site.client.enqueue(report.job()))
+    assert reader.shown == {name: [*range(3_000)] for name in "abcd"}
+    [(most,)] = await site.sql(
+        "SELECT max(count) FROM (SELECT count(*) FROM tidelog.job_values WHERE kind = 'values'"
+        " GROUP BY step, xmin::text) AS statements"
+    )
+    assert most == 1
 
 
 async def test_a_write_whose_confirmation_is_lost_is_shown_once(site):

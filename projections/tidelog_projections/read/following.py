@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.identity import JobId
 from tidelog_events.specs import Progress
@@ -23,7 +23,9 @@ _JOB: Final = "sequence, enqueue_sequence, wire_name, state, attempt, progress, 
 _PARTS: Final = """
 SELECT lease, part, partition, total, kind, step,
     CASE WHEN kind <> 'values' OR (lease, part) > (n.known_lease, n.known_part) THEN value END AS value,
-    kind = 'values' AND lag(kind) OVER w = kind AND lag(step) OVER w IS NOT DISTINCT FROM step AS is_repeat
+    kind = 'values' AND lag(kind) OVER w = kind AND lag(step) OVER w IS NOT DISTINCT FROM step AS is_repeat,
+    part > 1 + CASE WHEN lease = lag(lease, 1, n.lease) OVER w THEN lag(part, 1, n.part) OVER w ELSE 0 END
+        AS gap
 FROM tidelog.job_values
 WHERE job_id = n.job_id AND (lease, part) > (greatest(n.lease, j.enqueue_sequence), n.part)
     AND j.sequence IS NOT NULL
@@ -38,13 +40,13 @@ FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::integer[], $5::bigint[],
     WITH ORDINALITY AS n (job_id, sequence, lease, part, known_lease, known_part, number)
 LEFT JOIN LATERAL ({select(_JOB, "tidelog.jobs", "job_id", "ARRAY[n.job_id]")} LIMIT 1) AS j ON true,
 LATERAL (
-    SELECT array_agg((lease, part, partition, total, kind, step, value) ORDER BY lease, part)
+    SELECT array_agg((gap, lease, part, partition, total, kind, step, value) ORDER BY lease, part)
         FILTER (WHERE bytes - size < {_PAGE_BYTES}) AS parts, max(bytes) >= {_PAGE_BYTES} AS has_more
     FROM (
-        SELECT lease, part, partition, total, kind, step, value, size,
+        SELECT gap, lease, part, partition, total, kind, step, value, size,
             sum(size) OVER (ORDER BY lease, part ROWS UNBOUNDED PRECEDING) AS bytes
         FROM ({_PARTS}) AS parts, LATERAL (SELECT {ROW_BYTES} + coalesce(octet_length(value), 0) AS size) AS s
-        WHERE (lease, part) >= (n.known_lease, n.known_part) OR is_repeat IS NOT TRUE
+        WHERE (lease, part) >= (n.known_lease, n.known_part) OR is_repeat IS NOT TRUE OR gap
         ORDER BY lease, part LIMIT {_PAGE_BYTES // ROW_BYTES + 1}
     ) AS page
 ) AS v
@@ -109,8 +111,16 @@ async def news(connection: Connection, followers: Collection[FollowerPlace]) -> 
         if row[0] is not None:
             row[3], row[5] = JobState(row[3]), row[5] and decode(Progress, row[5])
             job = FollowedJob(*row)
-        found[place] = JobNews(job, [ValuePart(place.job_id, *each) for each in parts or ()], bool(has_more))
+        found[place] = JobNews(job, list(_parts(place.job_id, parts or ())), bool(has_more))
     return found
+
+
+def _parts(job_id: JobId, rows: Iterable[tuple[Any, ...]]) -> Iterator[ValuePart]:
+    for follows_gap, *row in rows:
+        part = ValuePart(job_id, *row)
+        if follows_gap:
+            yield part._replace(part=part.part - 1, kind=PartKind.GAP, step=None, value=None)
+        yield part
 
 
 async def unwritten(connection: Connection) -> list[tuple[str, int, JobId]]:

@@ -39,8 +39,9 @@ WHERE ({select("sequence > new.lease AND state <> 'Leased'", "tidelog.jobs", "jo
 ON CONFLICT DO NOTHING
 """
 _TAILS: Final = """
-SELECT n.job_id, total, kind FROM unnest($1::text[]) AS n (job_id), LATERAL (
-    SELECT total, kind FROM tidelog.job_values WHERE job_id = n.job_id ORDER BY lease DESC, part DESC LIMIT 1
+SELECT n.job_id, last.* FROM unnest($1::text[]) AS n (job_id), LATERAL (
+    SELECT total, kind, CASE WHEN kind = 'end' THEN value END FROM tidelog.job_values
+    WHERE job_id = n.job_id ORDER BY lease DESC, part DESC LIMIT 1
 ) AS last
 """
 # An installation that emits nothing needs no right on the table.
@@ -98,7 +99,11 @@ class PartKind(StrEnum):
     RESUME = "resume"
     """A try has read a saved cursor, so it may not repeat what earlier tries have emitted."""
     DROP = "drop"
-    """The worker has dropped a value."""
+    """The worker has dropped a value, or cannot rule out that an earlier one has."""
+    END = "end"
+    """The attempt whose number is in `value` has left a cursor, and has written all its rows."""
+    GAP = "gap"
+    """Never stored. It stands for the last of some missing rows, such as those that a failover has lost."""
 
 
 class ValuePart(NamedTuple):
@@ -119,6 +124,7 @@ class ValuesTail(NamedTuple):
 
     total: int = 0
     kind: str = PartKind.BEGIN
+    value: bytes | None = None
 
 
 async def put(connection: Connection, parts: Iterable[ValuePart]) -> None:

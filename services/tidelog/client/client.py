@@ -6,7 +6,7 @@ This module opens a client. Its methods are in `methods/`, by subject.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -26,11 +26,13 @@ from tidelog.client.sending.exchange import Exchange
 from tidelog.client.waiting import wait_in_thread
 from tidelog.encryption import Encryption, KeyStore
 from tidelog.explain.why import Timeline, Why, ask_timeline, ask_why
-from tidelog.log.port import Log
+from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.util.clock import gather
 from tidelog.values.codec import ValueCodec
 from tidelog.values.data_keys import DataKeys
-from tidelog_events.identity import ClientId, JobId
+from tidelog_events.identity import ClientId, JobId, Partition
+from tidelog_postgres.polling import SharedPoll
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -130,12 +132,20 @@ class Client(
         async def timeline(job_id: JobId) -> Timeline | None:
             return await ask_timeline(await exchange.log(), exchange.topics, await postgres.open(), job_id)
 
+        async def ends_of(wanted: Collection[Partition]) -> dict[Partition, int]:
+            """It counts open transactions, since Kafka may show their replies before their events."""
+            log, tps = await exchange.log(), (TopicPartition(exchange.topics.transitions, p) for p in wanted)
+            ends = await gather(log.end_offset(tp, Isolation.UNCOMMITTED) for tp in tps)
+            return dict(zip(wanted, ends, strict=True))
+
+        log_ends = SharedPoll(ends_of)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(exchange.close)
+            stack.push_async_callback(log_ends.close)
             stack.push_async_callback(postgres.close)
             yield cls(
                 Dispatcher(exchange, exchange.topics.commands, partitions, codec),
-                Reads(postgres),
+                Reads(postgres, log_ends=log_ends),
                 explain=explain,
                 timeline=timeline,
                 wait_in_thread=partial(wait_in_thread, asyncio.get_running_loop()),

@@ -80,10 +80,15 @@ class FollowCursor(NamedTuple):
 
 
 class ShownSteps:
-    """Tracks the steps whose values a reader shows. It must get all rows of a job, in their order."""
+    """Tracks the steps whose values a reader shows. It must get all rows of a job, in their order.
+
+    A gap spoils only the steps that finish after it in the same attempt. So the gaps of a stale worker, whose
+    steps are never recorded, are forgotten when the next attempt begins.
+    """
 
     def __init__(self) -> None:
-        self.has_dropped = False
+        self.has_dropped = self.has_gap = False
+        self._spoiled: set[str | None] = set()
         self._shown: dict[str | None, None] = {}
         self._finished: set[str | None] = set()
         self._withdrawn: set[str | None] = set()
@@ -100,6 +105,10 @@ class ShownSteps:
                 self._shown[part.step] = None
             case PartKind.FINISH:
                 self._finished.add(part.step)
+                if self.has_gap:
+                    self._spoiled.add(part.step)
+            case PartKind.GAP:
+                self.has_gap = True
             case PartKind.WITHDRAW if part.step in self._shown:
                 del self._shown[part.step]
                 self._withdrawn.add(part.step)
@@ -108,8 +117,9 @@ class ShownSteps:
                 self.has_dropped |= part.step in self._withdrawn
             case PartKind.BEGIN:
                 recorded = msgspec.json.decode(part.value or b"", type=set[str])
-                self.has_dropped |= not recorded <= self._finished
+                self.has_dropped |= not recorded <= self._finished - self._spoiled
                 self._finished &= recorded
+                self.has_gap, self._spoiled = False, set()
                 return self.withdraw_unfinished()
         return ()
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from tidelog.client.building.checking import deadline_after
 from tidelog.client.errors import ClientClosed, NoProjection, ProjectionBehind
+from tidelog.inspection.lag import FRESH_SECONDS
+from tidelog.log.port import LogError
 from tidelog.util.clock import gather
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
 from tidelog_events.record import JobRecord
@@ -18,10 +21,12 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
+    from tidelog_postgres.polling import SharedPoll
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.following import FollowerPlace, JobNews
     from tidelog_projections.read.job_traits import Trait
@@ -183,13 +188,16 @@ class Reads:
     """Hands out the read model once it shows the effects of the client's own commands.
 
     Only Postgres lags behind the engines. Any other model is always current. `seconds` is the clock of the
-    model's timeouts.
+    model's timeouts, and `log_ends` finds the offset after a partition's last event.
     """
 
     def __init__(
-        self, source: LazyProjection | ReadModel, seconds: Callable[[], float] = time.monotonic
+        self,
+        source: LazyProjection | ReadModel,
+        seconds: Callable[[], float] = time.monotonic,
+        log_ends: SharedPoll[Partition, int] | None = None,
     ) -> None:
-        self._source, self.seconds = source, seconds
+        self._source, self.seconds, self._log_ends = source, seconds, log_ends
         self._written = source.written if isinstance(source, LazyProjection) else {}
         self.lags = isinstance(source, LazyProjection)
 
@@ -214,6 +222,17 @@ class Reads:
         deadline = deadline_after(timeout)
         await self._source.catch_up(partition, timeout, sequence)
         return max(0.0, deadline - time.monotonic())
+
+    async def catch_up_with_log(self, partition: Partition, timeout: float) -> bool:
+        """Wait a moment for the effects of all clients' commands. Returns whether the model shows them."""
+        if self._log_ends is None or not isinstance(self._source, LazyProjection):
+            return True
+        projection = await self._source.open()
+        with suppress(TimeoutError, LogError, ProjectionRefused):  # a role may lack the rights for this
+            async with asyncio.timeout(min(timeout, FRESH_SECONDS)):
+                end = await self._log_ends.wait(partition, timeout=inf)
+                return await projection.wait_for_offset(partition, end or 0, timeout=inf)
+        return False
 
     async def current(
         self, partition: Partition | None, timeout: float, sequence: Sequence = NO_SEQUENCE

@@ -43,6 +43,7 @@ class Emitter:
         announce: tells the worker that there is something to `take`.
         flush: returns when all values so far are written, or when they cannot be written in time.
         warn: logs why values are dropped.
+        has_cursor: whether the job has a saved cursor, which the next attempt may continue from.
     """
 
     def __init__(
@@ -51,13 +52,17 @@ class Emitter:
         announce: Callable[[], object],
         flush: Callable[[], Awaitable[None]],
         warn: Callable[[str], None],
+        *,
+        has_cursor: bool,
     ) -> None:
         self._type, self._announce, self.flush, self._warn = value_type, announce, flush, warn
         self._lock = threading.RLock()
         self._running: dict[str | None, _Try] = {}
         self._untaken: list[Emission] = []
+        self._last_untaken: dict[str | None, Emission] = {}
         self._bytes = 0
         self._has_dropped = self._has_withdrawn = False
+        self._has_cursor = has_cursor
 
     def begin(self, step: str | None) -> None:
         """Begin a try in the caller's context, which its tasks and most of its threads inherit."""
@@ -76,13 +81,13 @@ class Emitter:
             if (own := self._try_of_caller()) is None:
                 return
             if len(text) > MAX_VALUE_BYTES:
-                self._drop(f"one has {len(text):,} bytes of JSON; at most {MAX_VALUE_BYTES:,} are allowed")
+                self.drop(f"one has {len(text):,} bytes of JSON; at most {MAX_VALUE_BYTES:,} are allowed")
                 return
             if self._bytes > MAX_EMITTED_BYTES:  # the rows so far will tell followers
                 return
-            own.has_emitted, last = True, self._untaken[-1] if self._untaken else None
+            own.has_emitted, last = True, self._last_untaken.get(own.step)
             self._bytes += len(text) + 1
-            if last and last[:2] == (PartKind.VALUES, own.step) and len(last.text) < MAX_VALUE_BYTES // 4:
+            if last and last.kind is PartKind.VALUES and len(last.text) < MAX_VALUE_BYTES // 4:
                 last.text.extend(b"," + text)
             else:
                 self._add(PartKind.VALUES, own.step, text)
@@ -91,10 +96,10 @@ class Emitter:
         """A thread without the context of a try belongs to the running one, if no other could own it."""
         if (own := _current.get()) is not None and own.emitter is self:
             if own.has_finished and self._running:
-                self._drop(f"they come from a task or thread of the step {own.step!r}, which has finished")
+                self.drop(f"they come from a task or thread of the step {own.step!r}, which has finished")
             return own if self._running.get(own.step) is own else None
         if (own := self._only_try()) is None and self._running:
-            self._drop(
+            self.drop(
                 "they come from a thread that could belong to several tries. Start the thread with "
                 "asyncio.to_thread, or within contextvars.copy_context().run"
             )
@@ -103,6 +108,7 @@ class Emitter:
     def note_cursor(self, *, is_saved: bool) -> None:
         """The caller reads or replaces the cursor. A try resumes if its first use finds a saved one."""
         with self._lock:
+            self._has_cursor = True
             own = _current.get() or self._only_try()
             if own and self._running.get(own.step) is own and not own.has_used_cursor:
                 own.has_used_cursor = True
@@ -135,25 +141,34 @@ class Emitter:
                 self.withdraw(step)
             self._running.clear()
 
+    def end(self) -> None:
+        """Tell the next attempt that no row is missing, in case it continues at a cursor."""
+        with self._lock:
+            if self._has_cursor:
+                self._add(PartKind.END, None)
+
     @property
     def is_empty(self) -> bool:
         """Whether `take` would return nothing."""
         return not self._untaken
 
     def take(self) -> list[Emission]:
-        """Return what is new, in its order."""
+        """Return what is new. Only the emissions of one step keep their order."""
         with self._lock:
-            taken, self._untaken = self._untaken, []
+            taken, self._untaken, self._last_untaken = self._untaken, [], {}
         return taken
 
-    def _drop(self, reason: str) -> None:
-        if not self._has_dropped:
-            self._has_dropped = True
-            self._add(PartKind.DROP, None)
-            self._warn(reason)
+    def drop(self, reason: str) -> None:
+        """Tell followers that values are missing, and log why."""
+        with self._lock:
+            if not self._has_dropped:
+                self._has_dropped = True
+                self._add(PartKind.DROP, None)
+                self._warn(reason)
 
     def _add(self, kind: PartKind, step: str | None, text: bytes = b"") -> None:
         self._bytes += ROW_BYTES
-        self._untaken.append(Emission(kind, step, bytearray(text)))
+        self._last_untaken[step] = emission = Emission(kind, step, bytearray(text))
+        self._untaken.append(emission)
         if len(self._untaken) == 1:
             self._announce()

@@ -150,7 +150,7 @@ class VirtualReadModel:
 
     async def values_tails(self, job_ids: Collection[JobId]) -> dict[JobId, ValuesTail]:
         last = (parts[-1] for job_id in job_ids if (parts := self._parts_after(FollowerPlace(job_id))))
-        return {part.job_id: ValuesTail(part.total, part.kind) for part in last}
+        return {part.job_id: ValuesTail(part.total, part.kind, part.value) for part in last}
 
     async def put_values(self, parts: list[ValuePart]) -> None:
         for part in parts:

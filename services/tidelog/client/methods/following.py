@@ -57,7 +57,8 @@ class FollowMethods(ClientBase):
             handler: the job's handler, whose `emits` is the type of the values. Without it, they are JSON.
             after: the `cursor` of the last update that the reader has, such as a browser's `Last-Event-ID`.
             keep_alive: repeat the `JobStatus` after this many seconds without an update.
-            timeout: how many seconds to wait for the job to appear, and for Postgres to come back.
+            timeout: how many seconds to wait for the job and the cursor to appear, and for Postgres to
+                come back.
 
         Raises:
             InvalidCursor: at the call if `after` is malformed, and in the loop if it is not this job's.
@@ -89,9 +90,13 @@ class _Follower:
         self._gives_up_at = inf
 
     async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
-        job, news = await self._first_news()
+        reads, partition = self._client.reads, partition_of_job(self._client, self._job_id)
+        deadline = reads.seconds() + self._timeout
+        # Without catching up, a job that was just requeued or replaced would still look ended.
+        is_current = await reads.catch_up_with_log(partition, await reads.catch_up(partition, self._timeout))
+        job, news = await self._first_news(max(0.0, deadline - reads.seconds()))
         key, enqueue_sequence = Envelope.of_payload(job.payload or b""), job.enqueue_sequence
-        told, told_at = None, self._client.reads.seconds()
+        told, told_at = None, reads.seconds()
         while True:
             if news.job is None or (job := news.job).enqueue_sequence != enqueue_sequence:
                 raise JobPurged(self._job_id)
@@ -100,11 +105,14 @@ class _Follower:
                     await self._client.codec.key_of(key)  # raises after an erasure
             for part in news.parts:
                 if (update := await self._update_of(part, job)) is not None:
-                    told_at = self._client.reads.seconds()
+                    told_at = reads.seconds()
                     yield update
-            if not news.has_more:
-                if self._after is not None:
+            if not news.has_more and self._after is not None:
+                # A replica may not have the cursor's row yet.
+                may_come = self._cursor < self._after and not (is_current and job.state.is_terminal)
+                if not may_come or reads.seconds() >= deadline:
                     raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
+            elif not news.has_more:
                 # After a requeue, the rows of the next attempt may be ahead of the job's row.
                 is_behind = job.state.is_terminal and self._cursor.lease > job.sequence
                 has_ended = job.state.is_terminal and not is_behind
@@ -112,18 +120,17 @@ class _Follower:
                     yield update
                 state = JobState.LEASED if is_behind else job.state
                 status = state, job.attempt, job.progress, self._has_dropped(job)
-                if status != told or self._client.reads.seconds() >= told_at + keep_alive:
-                    told, told_at = status, self._client.reads.seconds()
+                if status != told or reads.seconds() >= told_at + keep_alive:
+                    told, told_at = status, reads.seconds()
                     yield JobStatus(*status, str(self._cursor))
                 if has_ended:
                     return
-            news = await self._next_news(job, news, told_at + keep_alive - self._client.reads.seconds())
+            until = told_at + keep_alive if self._after is None else deadline
+            news = await self._next_news(job, news, until - reads.seconds())
 
-    async def _first_news(self) -> tuple[FollowedJob, JobNews]:
-        job_id, reads = self._job_id, self._client.reads
-        # Without catching up, a job that this client has just requeued would still look ended.
-        left = await reads.catch_up(partition_of_job(self._client, job_id), self._timeout)
-        news = await (await reads.model()).news(self._place(None), timeout=left)
+    async def _first_news(self, seconds: float) -> tuple[FollowedJob, JobNews]:
+        job_id = self._job_id
+        news = await (await self._client.reads.model()).news(self._place(None), timeout=seconds)
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
         if self._handler is not None:
@@ -147,15 +154,16 @@ class _Follower:
 
     def _has_dropped(self, job: FollowedJob) -> bool:
         is_empty = job.state is JobState.SUCCEEDED and self._shown.lacks_success(emits=bool(self._emits))
-        return is_empty or self._shown.has_dropped or job.has_unwritten
+        return is_empty or self._shown.has_dropped or self._shown.has_gap or job.has_unwritten
 
     def _place(self, sequence: int | None) -> FollowerPlace:
         return FollowerPlace(self._job_id, sequence, *self._cursor[:2], *(self._after or (-1, 0))[:2])
 
     def _move_to(self, cursor: FollowCursor) -> None:
+        """A reader that has seen rows before Postgres lost them continues at the end of their gap."""
         self._cursor = cursor
-        if self._after is not None and self._after[:2] == cursor[:2]:
-            self._cursor, self._after = self._after, None
+        if self._after is not None and self._after.lease == cursor.lease and self._after.part <= cursor.part:
+            self._cursor, self._after = max(self._after, cursor), None
 
     async def _update_of(self, part: ValuePart, job: FollowedJob) -> Emitted | Withdrawn | None:
         is_new, void = self._after is None, self._shown.add(part)

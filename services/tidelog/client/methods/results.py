@@ -204,8 +204,13 @@ class ResultMethods(EnqueueMethods):
 
     async def _ended_row(self, job_id: JobId, timeout: float, left: float) -> JobRecord:
         """Poll Postgres for the seconds that are `left` of the `timeout`."""
-        model = await self.reads.model()
-        if (ended := await model.wait_terminal(job_id, timeout=left)) is not None:
+        model, deadline = await self.reads.model(), self.reads.seconds() + left
+        ended = await model.wait_terminal(job_id, timeout=left)
+        if ended is not None and ended.state is not JobState.SUCCEEDED and self.reads.lags:
+            # Another process may just have requeued or replaced the job.
+            await self.reads.catch_up_with_log(self._partition_of(job_id), deadline - self.reads.seconds())
+            ended = await model.wait_terminal(job_id, timeout=deadline - self.reads.seconds())
+        if ended is not None:
             return ended
         raise WaitTimeout(job_id, timeout, await model.job(job_id))
 

@@ -15,6 +15,9 @@ from tidelog_events.identity import CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.replies import AnyReply, Grant
 
+SHUTDOWN_CANCEL_SECONDS = 0.5
+"""How long a handler may take to stop after the worker's grace time."""
+
 
 class LeaseKey(NamedTuple):
     """One lease of one job. A worker may have two for the same job: one that it lost, and a newer one."""

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING
 from tidelog.client.client import Client
 from tidelog.client.sending.inbox import reply_id
 from tidelog.log.topics import Topics
-from tidelog.roles.worker.driver.attempts import SHUTDOWN_CANCEL_SECONDS
 from tidelog.roles.worker.driver.driver import CLOSE_SECONDS, WorkerHangs
-from tidelog.roles.worker.driver_port import Drain, ThreadsHang
+from tidelog.roles.worker.driver_port import SHUTDOWN_CANCEL_SECONDS, Drain, ThreadsHang
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry

@@ -240,8 +240,11 @@ class BranchScheduler:
         attempt = self._attempt
         attempt.check_running()
         self._changed.clear()
-        if reopened := tuple(race.name for race in self._races if race.must_reopen()):
-            await attempt.waves.poll(drops=reopened)
+        if reopened := [race for race in self._races if race.must_reopen()]:
+            losers = (name for race in reopened for name in race.cancelled)
+            if attempt.host.emitter and not attempt.records.steps.keys().isdisjoint(losers):
+                attempt.host.emitter.drop("a step that was recorded after it had lost a race may win now")
+            await attempt.waves.poll(drops=tuple(race.name for race in reopened))
             attempt.end_with(Snooze(0))
         if attempt.wants_replay and not self._working and not self._timeouts():  # it must not change a race
             attempt.end_with(Snooze(0))

@@ -16,6 +16,7 @@ from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver.leases import Heartbeats, HeldLease, Phase
 from tidelog.roles.worker.driver.reports import ReportedRow, Reports
 from tidelog.roles.worker.driver_port import (
+    SHUTDOWN_CANCEL_SECONDS,
     Action,
     Began,
     Extend,
@@ -36,8 +37,6 @@ from tidelog_events.replies import Grant, HeartbeatReply, RowResult
 
 CANCEL_SECONDS = 5.0
 """How long a handler may take to stop after its timeout, before the attempt fails without it."""
-SHUTDOWN_CANCEL_SECONDS = 0.5
-"""How long a handler may take to stop after the worker's grace time."""
 _BLOCKED_SECONDS = 60.0
 """If one handler hangs and another one has not started after this time, the event loop counts as blocked."""
 

@@ -17,13 +17,14 @@ from math import ceil, inf
 from typing import assert_never
 
 from tidelog.roles.worker.dispatch import DispatchPolicy
-from tidelog.roles.worker.driver.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
+from tidelog.roles.worker.driver.attempts import Attempts
 from tidelog.roles.worker.driver.claims import EMPTY_POLL_SECONDS, Claims
 from tidelog.roles.worker.driver.leases import Heartbeats
 from tidelog.roles.worker.driver.prefetch import Prefetched
 from tidelog.roles.worker.driver.reports import Reports
 from tidelog.roles.worker.driver.suspects import Suspects
 from tidelog.roles.worker.driver_port import (
+    SHUTDOWN_CANCEL_SECONDS,
     Action,
     Answered,
     Appended,

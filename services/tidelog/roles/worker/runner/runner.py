@@ -185,6 +185,7 @@ class Runner:
                     self._calls.call_soon(self._chunks.close)
                 self.stop(key, reason)
             case StopUnstarted():
+                self._values.is_stopping = True
                 for key in list(self._runs):
                     self.stop(key, StopReason.SHUT_DOWN, unless_begun=True)
                 self._calls.call_soon(self._chunks.stop_filling)

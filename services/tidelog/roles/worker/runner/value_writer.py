@@ -20,6 +20,7 @@ from typing import Any, Final
 from tidelog.client.client import Client
 from tidelog.client.methods.base import partition_of_job
 from tidelog.handler.emitting import Emitter
+from tidelog.roles.worker.driver_port import SHUTDOWN_CANCEL_SECONDS, StopReason
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.runner.attempt_codec import AttemptCodec
 from tidelog.roles.worker.runner.execution import HandlerRun
@@ -49,7 +50,7 @@ _RETRY_SECONDS: Final = 1.0
 _OUTAGE_SECONDS: Final = 30.0
 """Attempts wait only for the beginning of an outage, which covers a restart or a failover."""
 _LAST_SECONDS: Final = 2.0
-"""How long an attempt waits at its end if it must stop, or if an outage may just have ended."""
+"""How long an attempt waits if it or its worker must stop, or at its end if an outage may just have ended."""
 _SHARE_OF_TIMEOUT: Final = 0.1
 _STATEMENT_BYTES: Final = 1_048_576
 _NO_FUNCTION: Final = CANCEL_MARKS | {StepMark.RACE}
@@ -67,10 +68,12 @@ class AttemptValues:
         partition: Partition,
     ) -> None:
         self.run, self._codec, self._partition, self._writer = run, codec, partition, writer
-        self.emitter = Emitter(emits, partial(writer.announce, self), self._flush, self._warn)
+        self.emitter = Emitter(
+            emits, partial(writer.announce, self), self._flush, self._warn, has_cursor=bool(run.grant.cursor)
+        )
         self.unsent: deque[ValuePart] = deque()
         self.total: int | None = None
-        self.is_closed = self._was_full = False
+        self.is_closed = self._was_full = self._may_lack_rows = False
         self._parts = 0
         self._times_out_at = time.monotonic() + (run.definition.timeout or inf)
 
@@ -82,7 +85,10 @@ class AttemptValues:
     def continue_after(self, tail: ValuesTail) -> None:
         """Withdraw old values at once if there may be any. A job that only polls gets no rows."""
         self.total, self._was_full = tail.total, tail.total >= MAX_EMITTED_BYTES
-        if tail.kind != PartKind.BEGIN or (tail.total and self.run.grant.attempt == 1):
+        grant = self.run.grant
+        is_whole = tail.kind == PartKind.END and grant.attempt in (1, int(tail.value or 0) + 1)  # 1: requeued
+        self._may_lack_rows = bool(grant.cursor) and not is_whole
+        if tail.kind != PartKind.BEGIN or (tail.total and grant.attempt == 1):
             self._begin()
 
     def collect(self) -> None:
@@ -94,7 +100,9 @@ class AttemptValues:
                 if self.total < MAX_EMITTED_BYTES:
                     self._add(kind, step, self._codec.encrypt("emitted", JsonBytes(b"[" + text + b"]")))
             elif kind is PartKind.FINISH or not self._was_full:  # endless tries must add no rows
-                self._add(kind, step)
+                is_lost = kind is PartKind.RESUME and self._may_lack_rows
+                number = b"%d" % self.run.grant.attempt if kind is PartKind.END else None
+                self._add(PartKind.DROP if is_lost else kind, step, number)
 
     async def close(self, outcome: Outcome | None) -> None:
         """Write the last rows. If that fails, say so in the outcome."""
@@ -103,7 +111,11 @@ class AttemptValues:
             return
         if isinstance(outcome, Success):
             self.emitter.finish(None)
-        self.emitter.close(keeps_values=isinstance(outcome, CancelledOutcome))
+        # A library may answer the request to cancel with an error of its own.
+        is_cancelled = isinstance(outcome, CancelledOutcome) or self.run.stop is StopReason.CANCELLED
+        self.emitter.close(keeps_values=is_cancelled)
+        if not isinstance(outcome, Success):
+            self.emitter.end()
         try:
             await self._wait(at_least=_LAST_SECONDS)
         except asyncio.CancelledError:  # the handler's work is done, so its outcome stands
@@ -124,7 +136,7 @@ class AttemptValues:
         writer, began, last = self._writer, time.monotonic(), None
         end = min(began + at_most, max(began + at_least, min(began, writer.waits_since) + _OUTAGE_SECONDS))
         rounds = writer.rounds
-        while time.monotonic() < (end if self.run.stop is None else min(end, began + _LAST_SECONDS)):
+        while time.monotonic() < min(end, began + self._patience()):
             if last is None and self.total is not None:
                 self.collect()
                 last = self._parts
@@ -134,6 +146,12 @@ class AttemptValues:
             if writer.is_closed or (is_hopeless and writer.rounds > rounds):
                 return
             await writer.hurry(self, min(end - time.monotonic(), _PAUSE_SECONDS))
+
+    def _patience(self) -> float:
+        """How long a wait may last, so that a worker that stops does not give finished work back."""
+        if self.run.stop is StopReason.SHUT_DOWN:
+            return SHUTDOWN_CANCEL_SECONDS / 2
+        return _LAST_SECONDS if self.run.stop is not None or self._writer.is_stopping else inf
 
     def _begin(self) -> None:
         steps = (each for each in self.run.grant.steps or () if _NO_FUNCTION.isdisjoint(each.marks or ()))
@@ -169,6 +187,7 @@ class ValueWriter:
     Attributes:
         error: why the last round has failed. None if it has succeeded.
         waits_since: when the first round after the last success began, on the monotonic clock.
+        is_stopping: whether the worker's grace time has begun. Any thread may set it.
     """
 
     def __init__(
@@ -179,7 +198,8 @@ class ValueWriter:
         self._task: asyncio.Task[None] | None = None
         self._is_urgent, self._round_ended = asyncio.Event(), asyncio.Event()
         self.error: Exception | None = None
-        self.waits_since, self.rounds, self.is_closed = inf, 0, False
+        self.waits_since, self.rounds = inf, 0
+        self.is_stopping = self.is_closed = False
 
     @property
     def is_refused(self) -> bool:
