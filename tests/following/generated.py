@@ -28,9 +28,9 @@ def declare(app, tick):
             asyncio.get_running_loop().call_later(tick, ctx.emit, "late")
         match fault:
             case "now":
-                raise TryAgain(after=0)
+                raise TryAgain(delay=0)
             case "later":
-                raise TryAgain(after=2 * tick)
+                raise TryAgain(delay=2 * tick)
             case "snooze":
                 raise Snooze(tick)
             case "final":

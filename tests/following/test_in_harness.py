@@ -206,7 +206,7 @@ async def test_what_a_failed_try_has_left_running_does_not_join_the_next_try(app
     async def speak(ctx) -> None:
         if not timers:
             timers.append(asyncio.get_running_loop().call_later(20, ctx.emit, "late"))
-            raise TryAgain(after=0)
+            raise TryAgain(delay=0)
         await asyncio.sleep(30)
         ctx.emit("right")
 

@@ -52,7 +52,7 @@ async def speak(ctx) -> None:
     ctx.emit("wrong")
     while not Path("fail").exists():
         await asyncio.sleep(0.02)
-    raise TryAgain(after=0)
+    raise TryAgain(delay=0)
 
 @app.job("answer", emits=str)
 async def answer(ctx: StrictContext) -> None:
