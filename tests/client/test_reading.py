@@ -51,6 +51,9 @@ class Table:
             return False
         return True
 
+    async def wait_for_offset(self, partition: Partition, offset: int, *, timeout: float) -> bool:
+        return await self.wait_for(partition, offset, timeout=timeout)
+
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         try:
             await until(
