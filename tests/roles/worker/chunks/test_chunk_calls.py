@@ -7,12 +7,15 @@ import math
 import random
 import threading
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 from tests.roles.worker.chunks.test_chunks import add, call_twice, ends
 
-from tidelog import App, GiveUp, JobContext, Retry, Snooze, TryAgain
+from tidelog import App, GiveUp, JobContext, NewJob, Retry, Snooze, TryAgain
 from tidelog.testing import Harness, WorkerSettings
+
+pause_queue = partial(Snooze, pause_queue=True)
 
 
 @dataclass
@@ -51,6 +54,42 @@ def serving(handler, app=None, *, size=8, calls=1, slots=None, patience=60, **op
     work = (app := app or App()).chunk("work", size=size, calls=calls, **{"wait": 0.1, **options})(handler)
     settings = WorkerSettings(concurrency=slots or size * (1 + (calls or 1)))
     return Harness(app, worker=settings, patience=patience), work
+
+
+@dataclass
+class Quota(Service):
+    """Takes `rate` calls in each `window`, and tells a refused caller when to come back."""
+
+    window: float = 60
+    refusal: object = pause_queue
+    closed: list = field(default_factory=list)
+
+    async def ask(self, numbers: list[int]) -> list[int]:
+        now = asyncio.get_running_loop().time()
+        if len(recent := [each for each in self.accepted if now - each < self.window]) < self.rate:
+            return await super().ask(numbers)
+        self.calls.append((now, numbers))
+        self.closed.append((now, end := recent[0] + self.window + 0.01))
+        raise self.refusal(delay=end - now)
+
+    def early_calls(self):
+        return [at for at, _ in self.calls if any(start < at < end - 0.001 for start, end in self.closed)]
+
+
+def failures(h, ids):
+    return [sum(event.TYPE == "retry_scheduled" for event in h.history(each)) for each in ids]
+
+
+async def cost(service, jobs, **options):
+    """Run a burst of jobs. Returns the most failed attempts of a healthy job, and the seconds for all."""
+    h, work = serving(service.ask, **options)
+    async with h:
+        ids = await h.enqueue_many([NewJob(work.job(n), key=f"{n:03}") for n in range(jobs)])
+        await h.run_until_idle()
+        healthy = [each for n, each in enumerate(ids) if n not in service.bad]
+        assert len(h.jobs(state="DeadLettered")) == len(service.bad)
+        assert [h.job(each).state for each in healthy] == ["Succeeded"] * len(healthy)
+        return max(failures(h, healthy)), max(seconds_of(h.job(each)) for each in healthy)
 
 
 async def run(service, delays, **options):
@@ -130,12 +169,168 @@ async def test_generated_limits_outages_and_bad_items_take_bounded_calls_and_tim
     assert max(map(seconds_of, healthy)) <= 6 + 2 * down + most_calls / 2
 
 
+@pytest.mark.parametrize("seed", range(30))
+async def test_generated_quotas_and_bad_items_cost_a_healthy_job_at_most_one_attempt(seed):
+    rng = random.Random(seed)  # noqa: S311
+    size, calls = rng.choice([4, 16, 50]), rng.randint(1, 2)
+    jobs = rng.randint(2 * size + 10, 3 * size + 10)
+    bad = tuple(rng.sample(range(jobs), rng.choice([1, jobs // 10, jobs // 10])))
+    service = [
+        Service(bad=bad),
+        Service(rng.choice([1, 2, 5]), bad=bad),
+        Quota(rng.choice([1, 3, 20]), bad=bad),
+        Quota(rng.choice([1, 3, 20]), bad=bad, refusal=Snooze),
+        Quota(rng.choice([1, 3]), bad=bad, window=rng.choice([1, 600])),
+    ][seed % 5]
+    most_failures, _ = await cost(service, jobs, size=size, calls=calls, timeout=5)
+    assert most_failures <= 1
+    assert service.most_at_once <= calls
+    if seed % 5 == 2:
+        assert service.early_calls() == []
+
+
+@pytest.mark.parametrize(("kind", "jobs"), [(Service, 300), (partial(Quota, 3), 100)])
+async def test_a_tenth_of_bad_items_is_not_slower_than_without_calls(kind, jobs):
+    bad = tuple(random.Random(0).sample(range(jobs), jobs // 10))  # noqa: S311
+    limited, free = [await cost(kind(bad=bad), jobs, size=100, calls=each, slots=200) for each in (1, None)]
+    assert limited[0] == 0
+    assert limited[1] <= free[1]
+
+
+@pytest.mark.parametrize("first", [0, 1, 15, 33, 34])
+async def test_bad_items_in_a_row_are_not_taken_for_an_outage(first):
+    most_failures, _ = await cost(Service(bad=tuple(range(first, first + 6))), 40, size=40)
+    assert most_failures == 0
+
+
+@pytest.mark.parametrize("start", [0, 2, 3, 5, 8])
+@pytest.mark.parametrize("error", [ConnectionError, GiveUp])
+async def test_an_outage_that_begins_during_a_search_takes_few_calls(start, error):
+    service = Service(outage=(start, math.inf), bad=tuple(range(5, 64, 10)), refusal=error)
+    h, work = serving(service.ask, size=64, retry=Retry(9, delays=[600]))
+    async with h:
+        await add(h, work, range(64))
+        await h.advance(300)
+        assert h.jobs(state="Leased") == []
+    assert sum(at >= start for at, _ in service.calls) <= (12 if start else 6)
+
+
+@pytest.mark.parametrize("refusal", [Snooze, pause_queue, TryAgain])
+@pytest.mark.parametrize(("size", "calls"), [(32, 1), (16, 2)])
+async def test_searches_wait_for_the_delay_of_a_refusal(refusal, size, calls):
+    service = Quota(3, bad=(9, 20), refusal=refusal)
+    most_failures, seconds = await cost(service, 32, size=size, calls=calls, timeout=5)
+    assert most_failures == 0
+    assert [at for at in service.early_calls() if at < seconds] == []
+
+
+async def test_a_search_outlasts_a_quota_whose_delay_is_too_long_to_wait_for():
+    most_failures, _ = await cost(Quota(1, bad=(5,), window=3_600), 8, retry=Retry(3))
+    assert most_failures == 0
+
+
+async def test_a_long_snooze_postpones_the_other_searches_too():
+    service = Quota(5, bad=(1, 9), window=3_600, refusal=Snooze)
+    h, work = serving(service.ask, calls=2)
+    async with h:
+        ids = await add(h, work, range(16))
+        await h.advance(3_000)
+        assert (h.jobs(state="Leased"), failures(h, ids), service.early_calls()) == ([], [0] * 16, [])
+
+
+@pytest.mark.parametrize("delay", [30, 3_600])
+async def test_an_outage_that_raises_once_and_then_snoozes_does_not_shrink_the_chunk(delay):
+    service = Service(outage=(0, 600))
+    service.refusal = lambda: Snooze(delay) if len(service.calls) > 1 else ConnectionError()
+    most_failures, _ = await cost(service, 8)
+    assert (most_failures, list(map(len, service.served))) == (0, [8])
+
+
+async def test_a_service_that_refuses_large_calls_costs_no_attempt():
+    async def ask(numbers: list[int]) -> list[int]:
+        if len(numbers) > 5:
+            raise ValueError("the request is too large")
+        return await Quota.ask(service, numbers)
+
+    (service := Quota(3)).ask = ask
+    most_failures, _ = await cost(service, 64, size=32)
+    assert most_failures == 0
+
+
+async def test_an_item_that_hangs_beside_a_bad_item_and_a_quota_is_found():
+    async def ask(numbers: list[int]) -> list[int]:
+        await Quota.ask(service, [each for each in numbers if each != 2])
+        await asyncio.sleep(60 * (2 in numbers))
+        return numbers
+
+    (service := Quota(3, bad=(2, 11))).ask = ask
+    most_failures, _ = await cost(service, 16, size=16, timeout=5)
+    assert most_failures <= 3  # the timeouts in chunks of 16, 8 and 4 jobs
+
+
+def fails_and_then_snoozes(snooze, calls):
+    async def handler(numbers: list[int]) -> None:
+        calls.append(numbers)
+        raise snooze() if len(calls) > 1 else ValueError("a bad item")
+
+    return handler
+
+
+@pytest.mark.parametrize(("delay", "held"), [(0, 302), (70, 282), (3_600, 2)])
+async def test_an_endless_snooze_frees_the_slots_without_a_failure(delay, held):
+    calls = []
+    h, work = serving(fails_and_then_snoozes(lambda: Snooze(delay if len(calls) < 303 else 600), calls))
+    async with h:
+        ids = await add(h, work, range(8))
+        await h.advance(held)
+        assert (h.jobs(state="Leased"), failures(h, ids)) == ([], [0] * 8)
+
+
+async def test_jobs_can_be_cancelled_while_their_search_snoozes():
+    h, work = serving(fails_and_then_snoozes(partial(Snooze, 60), calls := []), size=3)
+    async with h:
+        ids = await add(h, work, range(3))
+        for each in ids:
+            await h.advance(40)
+            await h.cancel(each)
+            await h.run_due()
+            assert h.job(each).state == "Cancelled"
+        await h.run_until_idle()
+    assert calls == [[0, 1, 2], [0, 1, 2], [1, 2]]
+
+
+async def test_a_snooze_that_pauses_the_queue_postpones_the_chunks_that_wait():
+    h, work = serving((service := Quota(1, window=3_600)).ask, size=4, slots=20)
+    async with h:
+        await add(h, work, range(14))
+        await h.advance(10)
+        assert (len(service.calls), h.jobs(state="Leased")) == (2, [])
+        service.rate = math.inf
+        await h.resume_queue("default")
+        late = await h.enqueue(work.job(14))
+        await h.advance(1)
+        assert h.job(late).state == "Succeeded"
+
+
+async def test_a_snooze_in_a_first_call_holds_up_no_other_chunk():
+    async def poll(contexts: list[JobContext], numbers: list[int]) -> list[int]:
+        if contexts[0].attempt == 1:
+            raise Snooze(delay=60)
+        return numbers
+
+    h, work = serving(poll, size=2)
+    async with h:
+        await add(h, work, range(12))
+        await h.advance(61)
+        assert len(h.jobs(state="Succeeded")) == 12
+
+
 @pytest.mark.parametrize(
     ("refusal", "each"),
-    [(ConnectionError, 3), (lambda: Snooze(delay=30), 1), (lambda: TryAgain(delay=30), 1)],
+    [(ConnectionError, 6), (lambda: Snooze(delay=30), 1), (lambda: TryAgain(delay=30), 1)],
 )
 async def test_an_outage_neither_multiplies_the_calls_nor_shrinks_the_chunks(refusal, each):
-    service = Service(outage=(0, 110), refusal=refusal)
+    service = Service(outage=(0, 100), refusal=refusal)
     jobs = await run(service, [0] * 96, size=32)
     assert list(map(len, service.served)) == [32] * 3
     assert len(service.calls) == 3 + each * sum(job.attempt - 1 for job in jobs) / 32
@@ -153,7 +348,7 @@ async def test_a_bad_item_is_found_although_the_handler_snoozes_at_a_tight_limit
 
 
 async def test_last_attempts_take_turns_and_survive_the_limit():
-    await run(service := Service(rate=2, outage=(0, 3)), [0] * 8, retry=Retry(2))
+    await run(service := Service(rate=2, outage=(0, 7)), [0] * 8, retry=Retry(2))
     assert (service.served, service.most_at_once) == ([[n] for n in range(8)], 1)
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.cli.running import SECONDS, Installation
 from tests.metrics.test_engine import value
 
-from tidelog import App, JobContext, NewJob, Retry, Settings, running
+from tidelog import App, JobContext, NewJob, Retry, Settings, Snooze, running
 from tidelog.cli.admin import initialise
 from tidelog.handler.chunks import Chunking
 from tidelog.roles.worker.driver.leases import Heartbeats
@@ -116,6 +116,28 @@ async def test_a_stopping_worker_keeps_the_limit_and_releases_the_jobs_without_a
         for each in ids:
             await installation.until(each, Succeeded)
     assert set(attempts) == {1}
+
+
+async def test_a_stopping_worker_releases_the_jobs_whose_search_snoozes(installation):
+    attempts, has_snoozed = [], asyncio.Event()
+
+    async def work(contexts: list[JobContext], number: list[int]) -> None:  # noqa: ARG001
+        attempts.append([each.counted_attempt for each in contexts])
+        if len(attempts) == 1:
+            raise ValueError("a bad item")
+        if len(attempts) == 2:
+            has_snoozed.set()
+            raise Snooze(delay=290)
+
+    installation.job(work, chunking=Chunking(2, 3_600, calls=1))
+    async with installation.running_worker(concurrency=2, grace_seconds=0.1):
+        ids = await installation.client.enqueue_many([NewJob("work", {"number": n}) for n in range(2)])
+        await has_snoozed.wait()
+    assert len(attempts) == 2
+    async with installation.running_worker(concurrency=2):
+        for each in ids:
+            await installation.until(each, Succeeded)
+    assert attempts == [[1, 1]] * 3
 
 
 async def test_a_metric_has_the_size_of_each_call(installation):

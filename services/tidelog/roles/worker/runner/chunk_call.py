@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -16,7 +16,6 @@ from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.waits import wait_in
 from tidelog.handler.failure import TryAgain, failure_text, verdict_on
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
-from tidelog.retry import BY_POLICY
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.runner.endings import Forecast, forecast
 from tidelog.roles.worker.runner.execution import HandlerRun, first_of_chunk
@@ -54,6 +53,9 @@ class ChunkCall:
     decode: Callable[[HandlerRun], dict[str, object]]
     task: asyncio.Task[None] | None = None
     error: BaseException | None = None
+    snoozed_until: int = 0
+    """When the delay of a `Snooze` or `TryAgain` ends, or 0. At least a second passes, to pace the calls."""
+    paused_queues: Collection[str] = ()
     _traceback: TracebackType | None = None
     _results: Sequence[object] = ()
     _stopped: dict[HandlerRun, StopReason | None] = field(default_factory=dict)
@@ -98,12 +100,15 @@ class ChunkCall:
         # Without an error, the task was cancelled before it began.
         error, first = asyncio.CancelledError() if self.error is None else self.error, self.members[0].run
         self.error, self._traceback = error, error.__traceback__
-        due = verdict_on(error, first.grant, first.context._now(), first.definition.rules).due  # noqa: SLF001
-        postpones = wait_in(error) is not None or due not in (None, BY_POLICY)
-        is_final = not may_repeat or (due is None and len(self.members) == 1 and not postpones)
+        now, wait, rules = first.context._now(), wait_in(error), first.definition.rules  # noqa: SLF001
+        due = verdict_on(error, first.grant, now, rules).due if wait is None else wait.end.from_now(now)
+        if postpones := isinstance(due, int):
+            self.snoozed_until = max(due, now + SECOND)
+        self.paused_queues = {each.run.grant.queue for each in self.members if wait and wait.pause_queue}
+        is_final = not may_repeat or (due is None and len(self.members) == 1)
         for member in self.members:
             member.call = None
-            # A `Snooze` must not undo an earlier failure, or a bad item might never use up its attempts.
+            # A `Snooze` must not end a search, or a bad item might never use up its attempts.
             if is_final or member.run.context.cancelled.is_set() or (postpones and not member.failed_call):
                 member.failed_call = self
                 member.release()

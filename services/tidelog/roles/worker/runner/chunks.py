@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,6 +24,7 @@ from tidelog.handler.hooks import ThreadHook
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.outcomes import logger
 from tidelog.roles.worker.runner.chunk_call import ChunkCall, ChunkMember
+from tidelog.roles.worker.runner.chunk_search import PARTS, Search, Trial, waiting
 from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
 from tidelog.util.formatting import escape, plural
 from tidelog.util.threads import CallQueue
@@ -34,11 +35,12 @@ if TYPE_CHECKING:
 
 _Kind: TypeAlias = tuple[AnyJobDefinition, int, bool]
 """The handler and the size of a chunk, and whether its jobs are retries."""
-_PAUSE_SECONDS: Final = 1.0
+_PAUSE: Final = SECOND
 """Outlasts a limit on the requests in a second, and paces the calls during an outage."""
-_MAX_REPEATS: Final = 15
-_MAX_TIMED_OUT: Final = 10_000
-"""For how many jobs a worker remembers their timeouts. A grant does not say why earlier attempts failed."""
+_MAX_SNOOZED: Final = 300 * SECOND
+"""For how long a search holds its slots to wait for one call. It outlasts a quota by the minute."""
+_MAX_SHRUNK: Final = 10_000
+"""For how many jobs a worker remembers a smaller size. A grant does not say how earlier attempts ended."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,40 +49,10 @@ class _Turns:
 
     ready: deque[_Chunk] = field(default_factory=deque)
     running: set[_Chunk] = field(default_factory=set)
-    pauses: int = 0
-    repeats: int = 1
-    """How often a failed call is repeated. Workers that share a quota are refused several times in a row."""
+    paused: list[tuple[_Chunk, Trial]] = field(default_factory=list)
+    """The calls that follow the current pause. A call during it would use up the quota for which it waits."""
+    search: Search = field(default_factory=Search)
     has_warned: bool = False
-
-    def search(self, *parts: list[ChunkMember]) -> Generator[list[ChunkMember] | None, None, bool]:
-        """Yield the jobs of each call, or None for a pause. A job that still waits afterwards has failed.
-
-        An exception may come from the service or from an item, so only a successful call leads to a split.
-        If all parts fail, they are repeated, and then one job probes the service. Each halving takes about
-        two calls. `repeats` grows after repeats that succeed, and shrinks if they are needless or all fail.
-        Returns False if the service seems to be down, which ends the whole search.
-        """
-        yield from parts
-        repeats = 0
-        while all(map(_waiting, parts)) and repeats < self.repeats:
-            repeats += 1
-            yield from (None, *parts)
-        if not any(each.failed_call for each in chain(*parts)):  # so each failure was a refusal
-            self.repeats = min(max(1, self.repeats - (not repeats), 3 * repeats), _MAX_REPEATS)
-        elif all(map(_waiting, parts)):
-            self.repeats = max(1, self.repeats // 2)
-        if all(map(_waiting, parts)) and any(len(part) > 1 for part in parts):
-            # The probe may be the bad item, so each attempt takes another, in any worker.
-            left = sorted(_waiting(chain(*parts)), key=lambda each: each.run.key)
-            probe = left[(1 - min(each.run.grant.charged for each in left)) % len(left)]
-            yield from (None, [probe])
-            if probe.failed_call is not None:
-                return False
-        for part in parts:
-            half = len(left := _waiting(part)) // 2
-            if half and not (yield from self.search(left[:half], left[half:])):
-                return False
-        return True
 
 
 @dataclass(slots=True, eq=False)
@@ -95,7 +67,10 @@ class _Chunk:
     is_ready: bool = False
     lacked_slots: bool = False
     has_refilled: bool = False
-    plan: Iterator[list[ChunkMember] | None] = field(init=False)
+    plan: Iterator[Trial] = field(init=False)
+    snoozes: list[ChunkCall] = field(default_factory=list)
+    """The calls whose delays must pass before the next call of this chunk."""
+    snoozed_micros: int = 0
 
 
 @dataclass(eq=False, kw_only=True)
@@ -121,7 +96,7 @@ class Chunks:
         self._filling: dict[_Kind, _Chunk] = {}
         self._turns: dict[AnyJobDefinition, _Turns] = defaultdict(_Turns)
         self._long_jobs: list[LeaseKey] = []
-        self._size_after_timeout: dict[str, int] = {}
+        self._shrunk: dict[str, int] = {}
         self._is_stopping = self._is_closed = False
 
     def stop_filling(self) -> None:
@@ -151,9 +126,7 @@ class Chunks:
                     member.released = self.loop.create_future()
                     member.call.stop_member(run, self.stop)
                     if chunking.calls and run.stop is StopReason.TIMED_OUT:
-                        self._size_after_timeout[run.grant.job_id] = chunk.kind[1] // 2
-                        if len(self._size_after_timeout) > _MAX_TIMED_OUT:
-                            del self._size_after_timeout[next(iter(self._size_after_timeout))]
+                        self._shrink(run, chunk.kind[1] // 2)
                 elif not member.has_outcome:
                     self._leave(chunk, member, error)
         self.executor.count_chunks(run.grant, -1)
@@ -175,8 +148,8 @@ class Chunks:
             size = 1
         elif not chunking.calls:  # a job that fails each call soon has no neighbours
             size >>= retries
-        elif retries or grant.lost_leases:  # the search cannot find a job that hangs, or ends the process
-            size = self._size_after_timeout.get(grant.job_id, size) >> (grant.lost_leases or 0)
+        elif self._shrunk or grant.lost_leases:  # a timeout, a crash or a long snooze ended its search
+            size = self._shrunk.get(grant.job_id, size) >> (grant.lost_leases or 0)
         kind = run.definition, size, retries > 0
         if (chunk := self._filling.get(kind)) is not None and run in chunk.members:
             self._make_ready(self._filling.pop(kind))  # middleware calls the handler twice at once
@@ -195,8 +168,14 @@ class Chunks:
                 self._make_ready(max(self._filling.values(), key=lambda each: len(each.members)))
         return chunk
 
-    def _leave(self, chunk: _Chunk, member: ChunkMember, error: asyncio.CancelledError) -> None:
-        member.result, member.failed_call, member.has_outcome = error, None, True
+    def _shrink(self, run: HandlerRun, size: int) -> None:
+        self._shrunk[run.grant.job_id] = size
+        if len(self._shrunk) > _MAX_SHRUNK:
+            del self._shrunk[next(iter(self._shrunk))]
+
+    def _leave(self, chunk: _Chunk, member: ChunkMember, error: BaseException | None) -> None:
+        member.result, member.failed_call = error, None
+        member.release()
         del chunk.members[member.run]
         if not chunk.members and self._filling.get(chunk.kind) is chunk:
             self._make_ready(self._filling.pop(chunk.kind))  # cancels its timer
@@ -219,37 +198,60 @@ class Chunks:
             self._warn_of_small_chunks(chunk)
 
     def _give_turns(self, turns: _Turns, calls: int | None) -> None:
-        """No turn begins during a pause, or its call would use up the quota for which the pause waits."""
-        while turns.ready and not turns.pauses and len(turns.running) < (calls or inf):
+        while turns.ready and not turns.paused and len(turns.running) < (calls or inf):
             chunk = turns.ready.popleft()
             if self._filling.get(chunk.kind) is chunk:
                 del self._filling[chunk.kind]
-            if members := _waiting(chunk.members.values()):
+            if members := waiting(chunk.members.values()):
                 turns.running.add(chunk)
-                chunk.plan = turns.search(members) if calls else iter([members])
+                chunk.plan = turns.search.trials(members) if calls else iter([Trial(members)])
                 self._continue(chunk)
 
-    def _continue(self, chunk: _Chunk) -> None:
+    def _continue(self, chunk: _Chunk, *first: Trial) -> None:
         if self._is_closed and chunk.chunking.calls:
             return
-        for part in chunk.plan:
-            if part is None:
-                delay = next(iter(chunk.members)).grant.retry.delay_after(1) / SECOND
-                self._wait(chunk, min(_PAUSE_SECONDS, delay), self._resume)
-                chunk.turns.pauses += 1
-                return
-            if members := _waiting(part):
+        for trial in chain(first, chunk.plan):
+            if not (members := waiting(trial.members)):
+                continue
+            if chunk.turns.paused:
+                chunk.turns.paused.append((chunk, Trial(members)))
+            elif chunk.snoozes:
+                self._snooze(chunk, trial, chunk.snoozes.pop())
+            elif trial.after_pause:
+                retry = next(iter(chunk.members)).grant.retry
+                self._pause(chunk, Trial(members), min(_PAUSE, retry.delay_after(1)))
+            else:
                 self._start_call(chunk, members)
-                return
+            return
         self._end_turn(chunk)
 
+    def _snooze(self, chunk: _Chunk, trial: Trial, call: ChunkCall) -> None:
+        """Wait for the delay of `call`. If that holds the slots too long, the jobs end with its snooze."""
+        delay = max(0, call.snoozed_until - trial.members[0].run.context._now())  # noqa: SLF001
+        chunk.snoozed_micros += delay
+        if chunk.snoozed_micros <= _MAX_SNOOZED and self.executor.lets_chunks_wait:
+            self._pause(chunk, trial, delay)
+            return
+        for member in waiting(chunk.members.values()):  # a job that has failed alone uses up its attempt
+            if member.failed_call and (size := len(member.failed_call.members)) > 1:
+                member.failed_call = call
+                # Once may be an outage. Then the size must shrink, or no search might ever get further.
+                is_again = member.run.grant.job_id in self._shrunk
+                self._shrink(member.run, size // PARTS if is_again else chunk.kind[1])
+        self._end_turn(chunk)
+
+    def _pause(self, chunk: _Chunk, trial: Trial, micros: int) -> None:
+        self._wait(chunk, micros / SECOND, self._resume)
+        chunk.turns.paused.append((chunk, trial))
+
     def _resume(self, chunk: _Chunk) -> None:
-        chunk.turns.pauses -= 1
-        self._continue(chunk)
+        paused, chunk.turns.paused = chunk.turns.paused, []
+        for each, trial in reversed(paused):  # or the same chunk would get a scarce quota each time
+            self._continue(each, trial)
         self._give_turns(chunk.turns, chunk.chunking.calls)
 
     def _end_turn(self, chunk: _Chunk) -> None:
-        for member in _waiting(chunk.members.values()):
+        for member in waiting(chunk.members.values()):
             if member.call is None:
                 member.release()
         chunk.turns.running.remove(chunk)
@@ -312,7 +314,7 @@ class Chunks:
         chunk.timer.cancel()
         has_turn, is_first = chunk in chunk.turns.running, call.members[0].failed_call is None
         call.settle(may_repeat=has_turn and chunk.chunking.calls is not None)
-        if call.error is not None and (left := _waiting(call.members)):
+        if call.error is not None and (left := waiting(call.members)):
             for member in left:
                 self.set_timeout(member.run, None)
             if is_first:  # if a further call succeeds, nothing else shows the error
@@ -322,10 +324,18 @@ class Chunks:
                     plural(len(call.members), "job"),
                     escape(failure_text(call.error, left[0].run.redact).error),
                 )
-        if has_turn:
-            self._continue(chunk)
+        if not call.snoozed_until:
+            chunk.snoozed_micros = 0
+        elif chunk.chunking.calls and (call.paused_queues or not is_first):
+            self._share_snooze(chunk.turns, call)
+        if has_turn:  # a snooze says nothing of the items, so its call is made again
+            self._continue(chunk, Trial(call.members if call.snoozed_until else []))
 
-
-def _waiting(members: Iterable[ChunkMember]) -> list[ChunkMember]:
-    """The members that have neither a result nor a request to stop."""
-    return [each for each in members if not each.released.done()]
+    def _share_snooze(self, turns: _Turns, call: ChunkCall) -> None:
+        """All searches heed the delay, and the jobs of a paused queue do not wait for a turn."""
+        for chunk in turns.running:
+            chunk.snoozes.append(call)
+        for chunk in [*turns.ready, *self._filling.values()]:
+            for member in waiting(chunk.members.values()):
+                if chunk.turns is turns and member.run.grant.queue in call.paused_queues:
+                    self._leave(chunk, member, call.error)
