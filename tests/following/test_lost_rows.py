@@ -1,7 +1,7 @@
 """Values that never reach Postgres, or that it loses: a follower has the whole text, or is told."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
 
 import pytest
@@ -176,6 +176,27 @@ async def test_a_worker_that_stops_does_not_give_finished_work_back_for_its_valu
     async with site.worker():
         reader = await Reader().follow(site.client, job_id)
     assert (runs, reader.status.state, reader.status.dropped) == ([1], "Succeeded", True)
+
+
+async def test_a_worker_that_stops_waits_for_values_while_it_has_time(site):
+    has_emitted = asyncio.Event()
+
+    @site.app.job("answer", emits=str)
+    async def answer(ctx: JobContext) -> None:
+        ctx.emit("paid for")
+        has_emitted.set()
+
+    async with AsyncExitStack() as worker, site.projection.postgres.session() as connection:
+        async with connection.transaction():
+            await connection.execute("LOCK TABLE tidelog.job_values IN EXCLUSIVE MODE")
+            await worker.enter_async_context(site.worker(grace_seconds=60))
+            job_id = await site.client.enqueue(answer.job())
+            await has_emitted.wait()
+            stopping = asyncio.ensure_future(worker.aclose())
+            await asyncio.wait([stopping], timeout=3)  # as long as a short migration
+        await stopping
+    reader = await Reader().follow(site.client, job_id)
+    assert (reader.shown, reader.status.dropped) == ({None: ["paid for"]}, False)
 
 
 async def test_a_foreign_cursor_is_refused_once_its_row_cannot_come(site):

@@ -50,7 +50,7 @@ def test_a_handler_that_has_not_started_never_starts() -> None:
     job = sim.job("a")
     sim.step(granting(sim.claim(), job))
     sim.step(Drain(30))
-    assert sim.actions == [StopUnstarted()]
+    assert sim.actions == [StopUnstarted(30)]
     sim.end(job, outcome=returned(job))
     assert sim.reported == [("q/a", "Returned")]
 

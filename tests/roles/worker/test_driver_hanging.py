@@ -122,7 +122,7 @@ def test_a_hanging_handler_that_blocks_the_event_loop_ends_the_worker() -> None:
         assert sim.driver.failure is None
     sim.advance(20)
     assert "blocks the event loop" in str(sim.driver.failure)
-    assert StopUnstarted() in sim.actions
+    assert StopUnstarted in map(type, sim.actions)
 
 
 def test_a_handler_that_hangs_during_a_stop_is_no_failure() -> None:

@@ -141,6 +141,8 @@ class Stop(Struct, frozen=True):
 class StopUnstarted(Struct, frozen=True):
     """The worker stops: return the jobs whose handlers have not begun. Only the runner knows which."""
 
+    grace_seconds: float
+
 
 class Extend(Struct, frozen=True):
     """A lease was renewed, at least until `lease_expiry` on the engine's clock."""

@@ -349,9 +349,9 @@ class Attempts:
                 restart = self._mark_hanging(lease, now) or restart
         return restart
 
-    def stop_unstarted(self) -> None:
+    def stop_unstarted(self, grace_seconds: float) -> None:
         """The worker stops: return the jobs whose handlers have not started."""
-        self._actions.append(StopUnstarted())
+        self._actions.append(StopUnstarted(grace_seconds))
 
     def stop_all(self, now: float) -> None:
         """The grace time is over: ask all handlers to stop."""

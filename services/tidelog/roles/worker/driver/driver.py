@@ -438,7 +438,7 @@ class Driver:
                 plural(self._attempts.running, "running job"),
             )
         self._grace_ends = min(self._grace_ends, now + grace_seconds)
-        self._attempts.stop_unstarted()
+        self._attempts.stop_unstarted(self._grace_ends - now)
 
 
 class _Utilization:

@@ -184,8 +184,8 @@ class Runner:
                 if reason is StopReason.SHUT_DOWN:  # the grace time is over
                     self._calls.call_soon(self._chunks.close)
                 self.stop(key, reason)
-            case StopUnstarted():
-                self._values.is_stopping = True
+            case StopUnstarted(grace_seconds):
+                self._values.patient_until = time.monotonic() + grace_seconds / 2
                 for key in list(self._runs):
                     self.stop(key, StopReason.SHUT_DOWN, unless_begun=True)
                 self._calls.call_soon(self._chunks.stop_filling)

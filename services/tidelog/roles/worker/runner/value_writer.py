@@ -136,7 +136,7 @@ class AttemptValues:
         writer, began, last = self._writer, time.monotonic(), None
         end = min(began + at_most, max(began + at_least, min(began, writer.waits_since) + _OUTAGE_SECONDS))
         rounds = writer.rounds
-        while time.monotonic() < min(end, began + self._patience()):
+        while time.monotonic() < min(end, self._limit(began)):
             if last is None and self.total is not None:
                 self.collect()
                 last = self._parts
@@ -147,11 +147,11 @@ class AttemptValues:
                 return
             await writer.hurry(self, min(end - time.monotonic(), _PAUSE_SECONDS))
 
-    def _patience(self) -> float:
-        """How long a wait may last, so that a worker that stops does not give finished work back."""
+    def _limit(self, began: float) -> float:
+        """When a wait must end, so that a worker that stops does not give finished work back."""
         if self.run.stop is StopReason.SHUT_DOWN:
-            return SHUTDOWN_CANCEL_SECONDS / 2
-        return _LAST_SECONDS if self.run.stop is not None or self._writer.is_stopping else inf
+            return began + SHUTDOWN_CANCEL_SECONDS / 2
+        return max(began + _LAST_SECONDS, self._writer.patient_until if self.run.stop is None else began)
 
     def _begin(self) -> None:
         steps = (each for each in self.run.grant.steps or () if _NO_FUNCTION.isdisjoint(each.marks or ()))
@@ -187,7 +187,7 @@ class ValueWriter:
     Attributes:
         error: why the last round has failed. None if it has succeeded.
         waits_since: when the first round after the last success began, on the monotonic clock.
-        is_stopping: whether the worker's grace time has begun. Any thread may set it.
+        patient_until: when half of the worker's grace time is over. Any thread may set it.
     """
 
     def __init__(
@@ -198,8 +198,8 @@ class ValueWriter:
         self._task: asyncio.Task[None] | None = None
         self._is_urgent, self._round_ended = asyncio.Event(), asyncio.Event()
         self.error: Exception | None = None
-        self.waits_since, self.rounds = inf, 0
-        self.is_stopping = self.is_closed = False
+        self.waits_since = self.patient_until = inf
+        self.rounds, self.is_closed = 0, False
 
     @property
     def is_refused(self) -> bool:
