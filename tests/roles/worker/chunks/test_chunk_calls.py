@@ -197,6 +197,12 @@ async def test_a_tenth_of_bad_items_is_not_slower_than_without_calls(kind, jobs)
     assert limited[1] <= free[1]
 
 
+@pytest.mark.parametrize("back", [2.5, 3.5, 4.5])
+async def test_a_service_that_comes_back_during_the_probes_gets_the_rest_in_one_call(back):
+    most_failures, _ = await cost(service := Service(outage=(0, back)), 20, size=20)
+    assert (most_failures, list(map(len, service.served))) == (0, [1, 19])
+
+
 @pytest.mark.parametrize("first", [0, 1, 15, 33, 34])
 async def test_bad_items_in_a_row_are_not_taken_for_an_outage(first):
     most_failures, _ = await cost(Service(bad=tuple(range(first, first + 6))), 40, size=40)
@@ -412,7 +418,7 @@ async def test_a_further_call_sees_nothing_of_the_failed_one(caplog):
         await add(h, work, [[0], [1], [2]])
         await h.advance(3)
         assert ends(h)[:3] == [("Succeeded", 1, 0), ("DeadLettered", 1, None), ("Succeeded", 1, 2)]
-        assert (len(h.jobs(queue="later")), sizes) == (2, [3, 3, 1, 1, 1])
+        assert (len(h.jobs(queue="later")), sizes) == (2, [3, 3, 1, 2, 1, 1])
     assert caplog.text.count("has failed, and is repeated") == 1
 
 

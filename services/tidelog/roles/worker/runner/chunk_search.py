@@ -55,6 +55,8 @@ class Search:
             needs_probe = is_whole or failures % _FAILURES_BEFORE_PROBES == 0
             if needs_probe and not (yield from _probe(waiting(chain(*parts)))):
                 return
+            if is_whole:  # the service may just have come back, and a split would waste its quota
+                yield Trial(part)
 
     def _repeat(self, part: list[ChunkMember]) -> Iterator[Trial]:
         """`repeats` grows after repeats that succeed, and shrinks if they are needless or all fail."""
