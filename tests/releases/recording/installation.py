@@ -5,6 +5,7 @@ It uses the default settings: the embedded Postgres, and the log that the releas
 
 import asyncio
 import gzip
+import inspect
 import json
 import os
 import re
@@ -320,6 +321,13 @@ async def use_what_came_with_0_9_0():
     return followed
 
 
+async def use_what_came_with_0_10_0(client):
+    """A debounce whose older change is a dead letter."""
+    debounce = {"queue": "billing", "unique_key": "price", "on_conflict": "replace"}
+    await client.wait(await client.enqueue(decline.job(), key="old-price", **debounce), SECONDS)
+    await client.wait(await client.enqueue(echo.job(text="120"), key="new-price", **debounce), SECONDS)
+
+
 async def until_both_engines_have_all_partitions(dsn):
     """Each engine owns half of the partitions, and has copies of the others."""
 
@@ -426,6 +434,8 @@ async def build(dsn):
                 await use_what_came_with_0_6_0()
             if has_undos:
                 await use_what_came_with_0_7_0()
+            if "require_log" in inspect.signature(app.client).parameters:
+                await use_what_came_with_0_10_0(client)
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")
