@@ -323,6 +323,8 @@ async def use_what_came_with_0_9_0():
 
 async def use_what_came_with_0_10_0(client):
     """A debounce whose older change is a dead letter."""
+    if "require_log" not in inspect.signature(app.client).parameters:
+        return
     debounce = {"queue": "billing", "unique_key": "price", "on_conflict": "replace"}
     await client.wait(await client.enqueue(decline.job(), key="old-price", **debounce), SECONDS)
     await client.wait(await client.enqueue(echo.job(text="120"), key="new-price", **debounce), SECONDS)
@@ -434,8 +436,7 @@ async def build(dsn):
                 await use_what_came_with_0_6_0()
             if has_undos:
                 await use_what_came_with_0_7_0()
-            if "require_log" in inspect.signature(app.client).parameters:
-                await use_what_came_with_0_10_0(client)
+            await use_what_came_with_0_10_0(client)
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")
