@@ -482,3 +482,17 @@ def test_stored_values_withdrawals_and_jobs_of_the_shortcut_continue(release, in
     assert lines(installation.folder / "steps.txt") == Counter(
         [*remaining, f"{unlogged}:headline", f"{unlogged}:body"]
     )
+
+
+@pytest.mark.parametrize("release", RELEASES[9:], ids=str)
+def test_a_stored_older_change_stays_spared_after_the_newer_one_is_purged(installation):
+    def spared():
+        return installation.json("requeue", "--queue", "billing", "--dry-run")["spared"]
+
+    assert installation.run("init").exit_code == 0
+    with installation.start("engine"), installation.start("projector"):
+        assert installation.run("purge", "billing/new-price", "--timeout", "60").exit_code == 0
+        wait_until(lambda: installation.run("job", "billing/new-price").exit_code)
+        assert spared() == 1
+    assert installation.run("rebuild").exit_code == 0
+    assert spared() == 1

@@ -230,6 +230,8 @@ class Changes:
             _began(jobs) if due_or_leased_at is None else due_or_leased_at, names, now
         )
         self.partition_of: dict[QueueName, Partition] = {}
+        self.purged_keys: dict[tuple[QueueName, str], Sequence] = {}
+        """For each unique key, the enqueue sequence of the newest job with that key that was purged."""
 
     @property
     def deletions(self) -> Iterator[Deletion]:
@@ -342,7 +344,12 @@ class Changes:
 
     def _add_purge(self, event: Purged) -> None:
         self.partition_of[event.queue] = event.partition
-        self.jobs.setdefault(event.job_id, JobChange()).delete(event)
+        change = self.jobs.setdefault(event.job_id, JobChange())
+        record = change.record
+        if record is not None and record.unique_key is not None and record.sequence < event.sequence:
+            key = record.queue, record.unique_key
+            self.purged_keys[key] = max(record.enqueue_sequence, self.purged_keys.get(key, NO_SEQUENCE))
+        change.delete(event)
         self.job_steps.forget(event.job_id)
         self.step_notes.forget(event.job_id)
 

@@ -178,6 +178,17 @@ UPDATE jobs SET {", ".join(f"{name} = new.{name}" for name, _ in _REPLACED if na
 FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))},
 {row_of_new("jobs", "job_id", "jobs.sequence <= new.sequence")}
 """
+_PURGED_KEYS: Final = (("queue", "text"), ("unique_key", "text"), ("enqueue_sequence", "bigint"))
+# Jobs are mostly purged in the order of their enqueues, so this rarely finds a row.
+# `ORDER BY` leaves the planner only the index `jobs_by_unique_key`.
+_MARK_OLDER: Final = f"""
+UPDATE jobs SET had_successor = true WHERE ctid = ANY(ARRAY(
+    SELECT older.place FROM {unnest(_PURGED_KEYS)}, LATERAL (
+        SELECT ctid AS place, had_successor FROM jobs
+        WHERE queue = new.queue AND unique_key = new.unique_key AND enqueue_sequence < new.enqueue_sequence
+        ORDER BY enqueue_sequence OFFSET 0
+    ) AS older WHERE older.had_successor IS NULL
+))"""
 _INSERT_TAGS: Final = insert(
     "job_tags",
     (("job_id", "text"), ("position", "integer"), ("key", "text"), ("value", "text")),
@@ -201,6 +212,7 @@ async def write_jobs(connection: Connection, changes: Changes) -> bool:
         await copy_columns(connection, "jobs", _INSERTED, _arrays(new, _FIELDS))
     changed = [change for change in written if change.is_changed and not change.is_new]
     updated = await execute_columns(connection, _UPDATE, _arrays(changed, CHANGING_COLUMNS)) if changed else 0
+    await execute_rows(connection, _MARK_OLDER, ((*key, last) for key, last in changes.purged_keys.items()))
     await _write_tags_and_parents(connection, changes)
     await _write_steps(connection, changes)
     await changes.job_steps.write(connection)

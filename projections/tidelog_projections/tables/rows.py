@@ -78,7 +78,9 @@ CHANGING_COLUMNS: Final = tuple(
     column for column in JOB_COLUMNS if column.name in {"job_id", *CHANGING_FIELDS} - {"output"}
 )
 """The key, and the columns that an update writes. The output is written only if it changed."""
-_NEEDED: Final = frozenset({"queue", "wire_name", "schedule_id", "workflow_id", "enqueue_sequence"})
+_NEEDED: Final = frozenset(
+    {"queue", "wire_name", "schedule_id", "workflow_id", "unique_key", "enqueue_sequence"}
+)
 READ_COLUMNS: Final = (*CHANGING_COLUMNS, *(column for column in JOB_COLUMNS if column.name in _NEEDED))
 """The columns to read before events are applied."""
 _BLANK_FIELDS: Final[dict[str, Any]] = dict.fromkeys(RECORD_FIELDS) | {"output": NULL, "tags": NO_TAGS}

@@ -241,7 +241,7 @@ class VirtualReadModel:
         jobs = filter(None, map(ledger.job, job_ids))
         if trait is Trait.UNDO:
             return {job.job_id for job in jobs if self._is_undo(job)}
-        newest = {(job.queue, job.unique_key): job.job_id for job in ledger.jobs()}
+        newest = {(event.queue, event.unique_key): event.job_id for event in ledger.enqueued()}
         replaces = {event.job_id: event.replaces for event in ledger.enqueued()}
         debounced = (job for job in jobs if replaces[job.job_id])
         return {job.job_id for job in debounced if newest[job.queue, job.unique_key] != job.job_id}
