@@ -197,3 +197,4 @@ nav:
       - adr/0017-large-decisions-are-cut.md
       - adr/0019-every-command-goes-through-the-log.md
       - adr/0020-watches-announce-jobs.md
+      - adr/0021-a-failure-keeps-what-its-repair-needs.md

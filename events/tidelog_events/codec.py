@@ -54,6 +54,7 @@ REPLIES: Final[dict[str, type[Reply]]] = {
     "signal": SignalReply,
     "cancel": ControlReply,
     "purge": ControlReply,
+    "revive": ControlReply,
     "requeue": RequeueReply,
     "record_step": StepReply,
     "poll_steps": StepReply,

@@ -110,7 +110,7 @@ class SignalReply(Reply):
 
 
 class ControlReply(Reply):
-    """A refusal because of the job's undos has a `message` with the remedy."""
+    """A refusal because of the job's undos, parents or members has a `message` with the remedy."""
 
     message: str | None = None
 

@@ -11,6 +11,7 @@ from operator import attrgetter
 
 import orjson
 from tests.core import order_checker
+from tests.core.repair_checker import RepairChecker
 from tests.core.schedule_checker import ScheduleChecker
 from tests.core.step_checker import LoggedSteps
 from tests.fold import LEGAL_TRANSITIONS, Folded
@@ -60,6 +61,7 @@ from tidelog_events.transitions import (
     StepRecorded,
     Transition,
 )
+from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 _BATCH_CAUSES = {"no-member-failed", *(f"member-failure:{state}" for state in JobState)}
 
@@ -138,6 +140,7 @@ class LogChecker:
         maybe_needed: jobs that may be kept after their retention time for a reason that is not in this log:
             a dependent in another partition, or a pending enqueue. The test adds them.
         schedules: None if schedules are not checked.
+        repairs: what failures keep. The checkers of all partitions share it.
         has_late_timers: whether commands may come between timers that are due, because so many are.
         cuts_cascades: whether dependents may be resolved in a later decision than the end of their parent.
         paused: when the pause of each paused queue ends by itself.
@@ -151,6 +154,7 @@ class LogChecker:
     partitions: int = 1
     maybe_needed: set[JobId] = field(default_factory=set)
     schedules: ScheduleChecker | None = field(default_factory=ScheduleChecker)
+    repairs: RepairChecker | None = None
     has_late_timers: bool = False
     cuts_cascades: bool = False
     jobs: dict[JobId, LoggedJob] = field(default_factory=dict)
@@ -163,6 +167,10 @@ class LogChecker:
     replacing: set[JobId] = field(default_factory=set)
     sequence: int = 0
     now: Instant = Instant(0)
+
+    def __post_init__(self) -> None:
+        if self.retention.keeps_for_repair and self.repairs is None:
+            self.repairs = RepairChecker(self.retention)
 
     def rivals(self, job: Folded) -> list[Folded]:
         """The records that a job with an order key may have to wait for."""
@@ -249,6 +257,9 @@ class LogChecker:
                 self._see_purge(event)
             case QueueEvent():
                 self._see_setting(event)
+        if self.repairs is not None and isinstance(event, JobEvent):
+            job = self.jobs[event.job_id]
+            self.repairs.see(event, job, self._kept_until(job) if job.record.state.is_terminal else inf)
         if isinstance(event, JobTransition) and event.queue in self.served:
             self._forget_idle_keys(event.queue)
 
@@ -480,6 +491,10 @@ class LogChecker:
         job = self.jobs.pop(event.job_id)
         assert self._kept_until(job) <= event.at
         assert not self._is_needed(job), "a parent is kept until its dependents have ended"
+        if self.repairs is not None:
+            earliest = 0 if job.purge_requested else self.repairs.earliest_purge(event.job_id)
+            self.repairs.forget(event.job_id)
+            assert earliest <= event.at, "a failure keeps what its repair needs"
 
     def _kept_until(self, job: LoggedJob) -> float:
         assert job.record.terminal_at is not None
@@ -491,16 +506,23 @@ class LogChecker:
     def _is_needed(self, job: LoggedJob) -> bool:
         if job.record.order_position is not None:
             return True
-        if any(
-            job.key in other.parents and not other.record.state.is_terminal for other in self.jobs.values()
-        ):
+        live = (other for other in self.jobs.values() if not other.record.state.is_terminal)
+        if any(self._reads(other, job) for other in live):
             return True
         batch = None if job.record.member_of is None else self.jobs.get(job.record.member_of)
-        return (
-            batch is not None
-            and any(member is job for member in batch.members)
-            and not (batch.record.state.is_terminal or batch.ended_before)
-        )
+        if batch is None or not any(member is job for member in batch.members):
+            return False
+        if self.repairs is not None and not job.purge_requested:
+            return True
+        return not (batch.record.state.is_terminal or batch.ended_before)
+
+    def _reads(self, dependent: LoggedJob, job: LoggedJob) -> bool:
+        """Whether a job is a parent of another one, or of one of its joins."""
+        if job.key in dependent.parents or self.repairs is None:
+            return job.key in dependent.parents
+        parents = (self.jobs.get(job_id) for job_id, _ in dependent.parents)
+        joins = (each for each in parents if each is not None and each.record.wire_name == JOIN_WIRE_NAME)
+        return any(self._reads(join, job) for join in joins)
 
     def _is_local(self, job_id: JobId) -> bool:
         return partition_of(queue_of(job_id), self.partitions) == self.partition
@@ -546,7 +568,12 @@ class LogChecker:
             assert all(at > now for at in job.steps.sleeps.values()), "a sleep did not end"
             is_kept = self._is_needed(job) or record.job_id in self.maybe_needed
             if record.terminal_at is not None and not is_kept:
-                assert self._kept_until(job) > now, "a job was not purged"
+                assert self._latest_purge(job) > now, "a job was not purged"
+
+    def _latest_purge(self, job: LoggedJob) -> float:
+        if self.repairs is None or job.purge_requested:
+            return self._kept_until(job)
+        return max(self._kept_until(job), self.repairs.latest_purge(job.record.job_id))
 
 
 def _lacks_signal(job: Folded) -> bool:

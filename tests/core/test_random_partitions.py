@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import os
 from collections import Counter, deque
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import chain
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from tests.core import playing
 from tests.core.log_checker import JobKey, LogChecker, fields_of
+from tests.core.repair_checker import RepairChecker
 from tests.core.schedule_checker import EVERY
 from tests.core.stored import StoredPartition
 
 from tidelog.core.decide import commands_decided, decide, end_parked_waits, fire_timers, receive
 from tidelog.core.decision import Decision, OutgoingReply
-from tidelog.core.messages import decode_message, encode_message, target_of
+from tidelog.core.messages import AskKeeper, KeeperAnswered, decode_message, encode_message, target_of
 from tidelog.core.state.entities import Job
 from tidelog.core.state.retention import Retention
 from tidelog_events.identity import CommandId, JobId, partition_of, queue_of
@@ -54,20 +58,22 @@ OUTCOMES: st.SearchStrategy[dict[str, Json]] = st.sampled_from(
 class Node(StoredPartition):
     """A partition, the commands that were sent to it, and a checker of its log."""
 
-    def __init__(self, partition: int, maybe_needed: set[JobId]) -> None:
-        super().__init__(partition, PARTITIONS, RETENTION)
-        self.log = LogChecker(RETENTION, self.state.partition, PARTITIONS, maybe_needed)
+    def __init__(self, partition: int, maybe_needed: set[JobId], repairs: RepairChecker | None) -> None:
+        retention = replace(RETENTION, keeps_for_repair=repairs is not None)
+        super().__init__(partition, PARTITIONS, retention)
+        self.log = LogChecker(retention, self.state.partition, PARTITIONS, maybe_needed, repairs=repairs)
         self.commands: list[dict[str, Json]] = []
         self.decided = 0
 
 
 class PartitionsMachine(RuleBasedStateMachine):
-    @initialize()
-    def begin(self) -> None:
+    @initialize(keeps_for_repair=st.sampled_from([True, True, False]))
+    def begin(self, keeps_for_repair: bool) -> None:
         assert sorted(partition_of(queue, PARTITIONS) for queue in QUEUES) == [0, 1, 2]
         self.now = Instant(0)
         self.maybe_needed: set[JobId] = set()
-        self.nodes = [Node(partition, self.maybe_needed) for partition in range(PARTITIONS)]
+        repairs = RepairChecker(RETENTION) if keeps_for_repair else None
+        self.nodes = [Node(partition, self.maybe_needed, repairs) for partition in range(PARTITIONS)]
         self.channels: dict[tuple[int, int], deque[bytes]] = {
             (source, target): deque() for source in range(PARTITIONS) for target in range(PARTITIONS)
         }
@@ -296,7 +302,13 @@ class PartitionsMachine(RuleBasedStateMachine):
                 fired = fire_timers(node.state, self.now)
             self._take(node, fired)
             self._take(node, end_parked_waits(node.state, self.now))
-            node.log.check_after_timers(self.now)
+            if not any(self._questions()):
+                node.log.check_after_timers(self.now)
+
+    def _questions(self) -> Iterator[bool]:
+        """For each message on its way, whether a purge waits for it."""
+        for raw in chain.from_iterable(self.channels.values()):
+            yield isinstance(decode_message(raw), AskKeeper | KeeperAnswered)
 
     @rule()
     def finish(self) -> None:

@@ -79,7 +79,8 @@ class Installation:
         self.network = Network(store, self.loop, self.conditions, setup.has_markers, setup.max_read)
         self.network.clock = lambda: EPOCH + scheduler.now
         kept = from_seconds(setup.retention)
-        self.retention = Retention(kept, kept, 2 * kept, 2 * kept, from_seconds(setup.remember))
+        remember = from_seconds(setup.remember)
+        self.retention = Retention(kept, kept, 2 * kept, 2 * kept, remember, setup.keeps_for_repair)
         # A slow answer of the server can hide a small error. With a large one, the engine goes by the answer.
         believed = plan.engine_clock_errors - {YEAR}
         skew = from_seconds(max(believed) - min(believed))

@@ -15,6 +15,7 @@ from math import inf
 import msgspec
 import orjson
 from tests.core.log_checker import LogChecker, fields_of
+from tests.core.repair_checker import RepairChecker
 from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_strict
@@ -161,8 +162,11 @@ class Ledger:
             skew=skew + lag,  # a partition that lags behind the server's clock ends no wait early
             margin=inf,
         )
+        repairs = RepairChecker(retention, skew + lag) if retention.keeps_for_repair else None
         self.folds = [
-            PartitionFold(LogChecker(retention, n, partitions, has_late_timers=has_late_timers))
+            PartitionFold(
+                LogChecker(retention, n, partitions, repairs=repairs, has_late_timers=has_late_timers)
+            )
             for n in range(partitions)
         ]
         self.calls = CallMessages(self.folds, links_end)

@@ -144,6 +144,16 @@ def parent_is_purged_before_its_child_ends(_real, _retained, job):
     return job.order_position is not None
 
 
+@_sabotage(RetainedJobs, "keep", {Invariant.CONTRACT})
+def failure_keeps_nothing_for_its_repair(_real, _retained, _job, _keeper, _now):
+    return False
+
+
+@_sabotage(RetainedJobs, "as_keeper", {Invariant.LIVENESS})
+def job_is_kept_after_its_failure_is_over(real, retained, job, now):
+    return structs.replace(real(retained, job, now), state=None, at=now)
+
+
 @_sabotage(Changes, "add", {Invariant.PROJECTION})
 def projector_drops_an_event(real, changes, event):
     if event.TYPE != "succeeded" or event.attempt == 1:

@@ -416,6 +416,7 @@ def _decode_cold(key: str, raw: bytes) -> Job | ColdJob:
     """Decode only the indexed fields of a job, unless it is leased."""
     job = _decode(ColdJob, key, raw)
     job.queue = QueueName(intern(job.queue))
+    job.wire_name = intern(job.wire_name)
     return _decode(Job, key, raw) if job.state is LEASED else job
 
 

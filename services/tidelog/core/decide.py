@@ -10,6 +10,7 @@ from typing import Final
 
 from tidelog.core.decision import Decision, Position, Rules
 from tidelog.core.messages import (
+    AskKeeper,
     CallMessage,
     CancelChild,
     ChildEnded,
@@ -17,6 +18,7 @@ from tidelog.core.messages import (
     DependentRequeued,
     FollowUp,
     FollowUpsSent,
+    KeeperAnswered,
     LinkParent,
     ParentEnded,
     ParentLinked,
@@ -37,6 +39,7 @@ from tidelog.core.rules.enqueue import enqueue, expire_pending_enqueues, parent_
 from tidelog.core.rules.followups import follow_up, follow_ups_sent
 from tidelog.core.rules.lease import expire_leases, heartbeat
 from tidelog.core.rules.outcome import report
+from tidelog.core.rules.purges import ask_keeper, keeper_answered, purge_due_jobs
 from tidelog.core.rules.schedules import tick_schedules
 from tidelog.core.rules.signals import expire_signals
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
@@ -60,8 +63,6 @@ RULES: Final[Rules] = {
     **schedules.RULES,
     **watches.RULES,
 }
-
-_LARGE_JOB_BYTES: Final = 64 * 1024
 
 
 def decide(state: PartitionState, command: Command | Invalid, now: Instant, position: Position) -> Decision:
@@ -127,6 +128,10 @@ def _apply_message(decision: Decision, message: PartitionMessage, until: int | N
             calls.cancel_child(decision, message)
         case ChildEnded():
             calls.child_ended(decision, message)
+        case AskKeeper():
+            ask_keeper(decision, message)
+        case KeeperAnswered():
+            keeper_answered(decision, message)
 
 
 def commands_decided(state: PartitionState, now: Instant, decided: int) -> Decision:
@@ -152,22 +157,12 @@ def fire_timers(state: PartitionState, now: Instant, limit: int = NO_LIMIT) -> D
     drop_overdue_jobs(decision, limit)
     if state.schedules:
         tick_schedules(decision, limit)
-    _purge_due_jobs(decision, limit)
+    purge_due_jobs(decision, limit)
     expire_pending_enqueues(decision)
     queue_control.end_pauses(decision, limit)
     state.key_buckets.forget_full(state.now, limit)
     wake_due_queues(decision)
     return _finish(decision)
-
-
-def _purge_due_jobs(decision: Decision, limit: int) -> None:
-    """Purge a few jobs at a time, because their sizes are known only when they are in memory."""
-    few = max(decision.part_bytes // _LARGE_JOB_BYTES, 1)
-    for done in decision.one_part(range(0, limit, few)):
-        if not (due := decision.state.retained.take_due(decision.now, min(few, limit - done))):
-            return
-        for job in due:
-            decision.purge(decision.take(job.job_id))
 
 
 def end_parked_waits(state: PartitionState, now: Instant) -> Decision:

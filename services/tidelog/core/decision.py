@@ -10,16 +10,17 @@ import msgspec
 
 from tidelog.core.compat import seal_for_0_5
 from tidelog.core.evolve import evolve
+from tidelog.core.keeper import Keeper
 from tidelog.core.messages import (
     CallMessage,
     CancelChild,
     ChildEnded,
-    DependentEnded,
-    DependentRequeued,
+    DependencyFields,
     PartitionMessage,
     StartChild,
     target_of,
 )
+from tidelog.core.parents import need_parents_again, release_parents, stop_holding
 from tidelog.core.state.entities import HeldCommand, Job
 from tidelog.core.state.journal import Journal
 from tidelog.core.state.partition import PartitionState
@@ -46,11 +47,12 @@ from tidelog_events.transitions import (
     Purged,
     Released,
     Requeued,
+    Revived,
     StepRecorded,
     Transition,
 )
 from tidelog_events.undos import cancellation_name
-from tidelog_events.wire import NO_TAGS, Message, Tags, encode
+from tidelog_events.wire import NO_TAGS, Message, Tags, derive, encode
 
 Position: TypeAlias = tuple[int, ...]
 """The position of a command in its input. Job ids are generated from it, so a replay creates the same ids."""
@@ -60,8 +62,6 @@ _FRAME_BYTES = 2_048
 _MAX_CAUSE_BYTES = 1_024
 _MAX_WARNINGS = 100
 """How many warnings a partition gives between two takeovers."""
-MESSAGE_BYTES = 512
-"""About the size of a message to another partition, or of the entry of a remote dependent."""
 _PARTS = 16
 """Work that need not be atomic is done in parts, of which this many make a full decision."""
 
@@ -114,16 +114,6 @@ class TransitionFields(JobFields):
     """The fields of every event that changes the state of a job."""
 
     ordinal: int
-
-
-class DependencyFields(TypedDict):
-    """The fields of every message between partitions."""
-
-    child_id: JobId
-    child_partition: Partition
-    pending_number: int
-    parent_id: JobId
-    cause_command_id: CommandId | None
 
 
 class CallFields(TypedDict):
@@ -213,13 +203,28 @@ class Decision:
         if isinstance(event, JobTransition):
             job = self.state.jobs[event.job_id]
             assert type(job) is Job  # noqa: S101  `evolve` has changed it
-            if job.pending_number is not None:
-                self._notify_remote_parents(job, job.pending_number, event)
+            if job.parents:
+                self._tell_parents(job, event)
+            if job.failure is not None and job.is_revivable:
+                self.keep(job, job.failure)
             if (job.caller is not None or job.journal is not None) and event.state.is_terminal:
                 self._end_calls(job, event)
             if self.state.watches and event.state.is_terminal:
                 for watch in self.state.watches.pop(job.job_id, ()):
                     self.reply_ended(watch, job)
+
+    def _tell_parents(self, job: Job, event: JobTransition) -> None:
+        if event.state.is_terminal:
+            release_parents(self, job)
+        elif isinstance(event, Requeued | Revived):
+            need_parents_again(self, job, is_linked=isinstance(event, Revived))
+
+    def keep(self, job: Job, keeper: Keeper) -> None:
+        """Keep a job for the repair of another one, unless it is kept at least as long already."""
+        changed = self.state.jobs.changed
+        if self.state.retained.keep(job, keeper, self.now) and job.job_id not in changed:
+            changed[job.job_id] = None
+            self.size += job.size
 
     def reply_ended(self, watch: WatchJob, job: Job) -> None:
         """Tell a client that a job has ended. Only the client that enqueued the job gets its result."""
@@ -236,6 +241,8 @@ class Decision:
         """Tell the caller of a job that has ended. A cancellation or the deadline also stops its children."""
         if job.caller is not None:
             self.tell_caller(job, job.caller)
+            if job.state is JobState.CANCELLED and job.journal is not None:  # a new try would continue it
+                self.keep(job, derive(Keeper, job.caller, state=job.state, at=self.now))
         if job.stops_children(event):
             self.cancel_children(job, job.open_calls())
 
@@ -293,21 +300,6 @@ class Decision:
     def call_fields(self, caller: Caller, child_id: JobId) -> CallFields:
         """The fields of a message about a call."""
         return {"caller": caller, "child_id": child_id, "cause_command_id": self.cause}
-
-    def _notify_remote_parents(self, job: Job, pending_number: int, event: JobTransition) -> None:
-        """Notify the partitions of a job's parents when it ends or is requeued.
-
-        They do not purge the parents before the job has ended.
-        """
-        for parent_id, sequence in job.parents.items():
-            if self.state.owns(parent_id):
-                continue
-            fields = self.dependency_fields(job.job_id, pending_number, parent_id)
-            if event.state.is_terminal:
-                self.messages.append(DependentEnded(**fields))
-                self.size += MESSAGE_BYTES
-            elif isinstance(event, Requeued):
-                self.messages.append(DependentRequeued(**fields, parent_sequence=sequence))
 
     def dependency_fields(self, child_id: JobId, pending_number: int, parent_id: JobId) -> DependencyFields:
         """The fields of a message about a job of this partition and its parent in another one."""
@@ -470,6 +462,8 @@ class Decision:
 
     def purge(self, job: Job) -> None:
         """Delete a job."""
+        if job.holds_parents:  # the job above this join was never created
+            stop_holding(self, job)
         fields = self.event_fields()
         self.emit(Purged(**fields, job_id=job.job_id, queue=job.queue, job_tags=job.tags))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from tidelog.core.keeper import Keeper
 from tidelog.core.state.checkpoint import outlasts_checkpoint
 from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job, Replacement
@@ -124,8 +125,7 @@ def index_job(state: PartitionState, queue: Queue, job: AnyJob, before: JobState
 def index_live_job(state: PartitionState, job: AnyJob) -> None:
     """Keep the parents and the unique key of a job that has not ended."""
     if job.parents:
-        for parent in state.jobs.local_parents(job):
-            state.retained.add_reference(parent.job_id)
+        state.retained.add_dependent(job)
     if job.unique_key is not None:
         state.queue(job.queue).add_holder(job.unique_key, job.job_id)
 
@@ -152,6 +152,8 @@ def _create_job(state: PartitionState, event: Enqueued) -> None:
         state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
     if event.parents:
         _set_parents(state, job, event.parents)
+        if job.state is JobState.CANCELLED:
+            job.failure = _failure_of_parents(state, job)
     index_job(state, queue, job)
     if not job.state.is_terminal:
         if job.unique_key is not None:
@@ -184,6 +186,15 @@ def _set_parents(state: PartitionState, job: Job, parents: Iterable[JobId]) -> N
         job.parents[parent_id] = sequence
         if job.parents_remaining and is_open:
             job.open_parents[parent_id] = None
+
+
+def _failure_of_parents(state: PartitionState, job: Job) -> Keeper | None:
+    """A failure among the parents of a new job, or one because of which a parent was cancelled."""
+    for parent in state.jobs.local_parents(job):
+        if (failure := state.retained.failure_of(parent)) is not None:
+            return failure
+    pending = state.pending.get(job.job_id)
+    return None if pending is None else pending.failure
 
 
 def _update_journal(state: PartitionState, job: Job, event: JobEvent) -> None:
@@ -223,8 +234,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         index_job(state, queue, job, before)
         if job.state.is_terminal:
             if job.parents:
-                for parent in state.jobs.local_parents(job):
-                    state.retained.remove_reference(parent, state.now)
+                state.retained.remove_dependent(job, state.now)
             if job.unique_key is not None:
                 queue.remove_holder(job.unique_key, job.job_id)
             if job.batch is not None:
@@ -237,6 +247,7 @@ def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None
     """Make an ended job live again."""
     job.purge_requested = job.is_abandoned = False
     job.replacement = None
+    job.failure = None
     state.cascades.pop(job.job_id, None)  # the remaining dependents wait for its next end
     # A job that was created as Cancelled may still have a signal deadline.
     job.signal_deadline = None
@@ -317,6 +328,8 @@ def _unindex_job(
 def _purge(state: PartitionState, job_id: JobId) -> None:
     job = state.jobs.whole(job_id)
     del state.jobs[job_id]
+    if job.batch is not None:
+        state.retained.release_members(job)
     state.cascades.pop(job_id, None)  # its remaining dependents have ended in other ways
     state.jobs.changed[job_id] = None
     if job.state in REQUEUEABLE_STATES:

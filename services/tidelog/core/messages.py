@@ -1,4 +1,4 @@
-"""Messages between partitions, about dependencies, follow-ups and calls (docs/architecture.md).
+"""Messages between partitions, about dependencies, follow-ups, calls and purges (docs/architecture.md).
 
 A message about a parent identifies the dependency by the child's partition, the number of its pending
 enqueue, and the parent. Job ids are reused, but these numbers are not. So a late message about an earlier job
@@ -7,10 +7,11 @@ is ignored.
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypedDict
 
 import msgspec
 
+from tidelog.core.keeper import Keeper
 from tidelog_events.calls import Caller, CallFailure
 from tidelog_events.commands import Enqueue
 from tidelog_events.errors import TidelogError
@@ -30,6 +31,8 @@ from tidelog_events.wire import Message, Unreadable, decode, encode, typed_class
 
 DependencyKey: TypeAlias = str
 """Identifies a dependency; never reused."""
+MESSAGE_BYTES: Final = 512
+"""About the size of a message, or of the entry of a remote dependent."""
 
 
 class UnreadableMessage(TidelogError):
@@ -65,6 +68,16 @@ class DependencyMessage(PartitionMessage):
         return f"{self.child_partition}:{self.pending_number}:{self.parent_id}"
 
 
+class DependencyFields(TypedDict):
+    """The fields of a `DependencyMessage`."""
+
+    child_id: JobId
+    child_partition: Partition
+    pending_number: int
+    parent_id: JobId
+    cause_command_id: CommandId | None
+
+
 class LinkParent(DependencyMessage):
     """To the parent's partition: report the parent's state and end, and keep it until the child ends."""
 
@@ -72,12 +85,16 @@ class LinkParent(DependencyMessage):
 
 
 class ParentLinked(DependencyMessage):
-    """To the child's partition: the state of the parent, or None if there is no such job."""
+    """To the child's partition: the state of the parent, or None if there is no such job.
+
+    `failure` is as in `ParentEnded`.
+    """
 
     TYPE = "parent_linked"
 
     state: JobState | None
     parent_sequence: Sequence | None
+    failure: Keeper | None = None
 
     @property
     def queue(self) -> QueueName:
@@ -85,11 +102,15 @@ class ParentLinked(DependencyMessage):
 
 
 class ParentEnded(DependencyMessage):
-    """To the child's partition: the parent has ended."""
+    """To the child's partition: the parent has ended.
+
+    `failure` is the parent itself if it has failed, or the failure because of which it was cancelled.
+    """
 
     TYPE = "parent_ended"
 
     state: JobState
+    failure: Keeper | None = None
 
     @property
     def queue(self) -> QueueName:
@@ -97,9 +118,14 @@ class ParentEnded(DependencyMessage):
 
 
 class DependentEnded(DependencyMessage):
-    """To the parent's partition: the child has ended or was not created, so the parent may be purged."""
+    """To the parent's partition: the child has ended or was not created, so the parent may be purged.
+
+    With a `failure`, the parent is kept for its repair.
+    """
 
     TYPE = "dependent_ended"
+
+    failure: Keeper | None = None
 
 
 class DependentRequeued(DependencyMessage):
@@ -197,6 +223,37 @@ class ChildEnded(CallMessage):
     @property
     def queue(self) -> QueueName:
         return queue_of(self.caller.job_id)
+
+
+class AskKeeper(PartitionMessage):
+    """To the partition of the job `about`: may its repair still need the job `job_id`?
+
+    `expired` is why that job was kept so far. An engine before 0.11.0 writes this message to `rejects`.
+    """
+
+    TYPE = "ask_keeper"
+
+    job_id: JobId
+    expired: Keeper
+    about: Keeper
+
+    @property
+    def queue(self) -> QueueName:
+        return queue_of(self.about.job_id)
+
+
+class KeeperAnswered(PartitionMessage):
+    """To the partition of a job that has sent `AskKeeper`. Without `renewed`, no repair needs it any more."""
+
+    TYPE = "keeper_answered"
+
+    job_id: JobId
+    expired: Keeper
+    renewed: Keeper | None = None
+
+    @property
+    def queue(self) -> QueueName:
+        return queue_of(self.job_id)
 
 
 _BY_TYPE: Final = {cls.TYPE: cls for cls in typed_classes(globals(), PartitionMessage)}

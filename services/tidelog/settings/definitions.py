@@ -73,6 +73,7 @@ from tidelog.util.shell import expand_home
 from tidelog_events.instants import from_seconds
 from tidelog_projections.tables.history import History
 
+_REMEMBER: Final = 90 * DAY
 _JWT_FIELDS: Final = ("monitor_jwt_keys", "monitor_jwt_issuer", "monitor_jwt_audience")
 _TLS_FILES: Final = ("kafka_ca_file", "kafka_certificate_file", "kafka_key_file")
 _PASSWORD_FIELDS: Final = ("kafka_sasl_username", "kafka_sasl_password")
@@ -99,6 +100,8 @@ class Settings(BaseSettings):
         partitions: the partition count of new topics. It cannot be changed later.
         retention_succeeded, retention_cancelled, retention_dead_lettered, retention_quarantined: how long an
             ended job is kept, in seconds, or with a unit: `90m`, `1h30m`, `14d`, `1w`.
+        keep_for_repair: whether a failure keeps the jobs that its repair needs, and a batch its members.
+            Default: on, unless `remember` is shorter than both 90 days and the retention of dead letters.
         log_retention: how long the log keeps events, with the payloads of purged jobs: `90d`, or `forever`.
             `tidelog init` and `tidelog up` apply it. Default: unchanged; a new log keeps events forever.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
@@ -190,8 +193,9 @@ class Settings(BaseSettings):
     retention_cancelled: Duration = DAY
     retention_dead_lettered: Duration = 14 * DAY
     retention_quarantined: Duration = 14 * DAY
+    keep_for_repair: Switch | None = None
     log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
-    remember: Duration = 90 * DAY
+    remember: Duration = _REMEMBER
     store: AbsolutePath = ".tidelog/store"
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
@@ -292,12 +296,15 @@ class Settings(BaseSettings):
     @property
     def retention(self) -> Retention:
         """How long ended jobs are kept, for the engine."""
+        # A kept job keeps its key taken, which would break a program that uses its keys again soon.
+        reuses_keys = self.remember < min(self.retention_dead_lettered, _REMEMBER)
         return Retention(
             succeeded=from_seconds(self.retention_succeeded),
             cancelled=from_seconds(self.retention_cancelled),
             dead_lettered=from_seconds(self.retention_dead_lettered),
             quarantined=from_seconds(self.retention_quarantined),
             remember=from_seconds(self.remember),
+            keeps_for_repair=not reuses_keys if self.keep_for_repair is None else self.keep_for_repair,
         )
 
     @model_validator(mode="wrap")

@@ -16,7 +16,7 @@ from tidelog.core.state.retention import Retention
 from tidelog.util.transactions import Transaction, TransactionState
 from tidelog_events.codec import decode_reply, encode_reply
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
-from tidelog_events.instants import Instant, Micros, format_instant
+from tidelog_events.instants import Instant, format_instant
 from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply
@@ -52,10 +52,8 @@ class VirtualEngine:
         react: returns the encoded commands that follow an event at once.
     """
 
-    def __init__(self, partitions: int, start: Instant, remember: Micros) -> None:
-        self._installation = Installation(
-            partitions, now=start, retention=Retention(remember=remember), warn=_logger.warning
-        )
+    def __init__(self, partitions: int, start: Instant, retention: Retention) -> None:
+        self._installation = Installation(partitions, now=start, retention=retention, warn=_logger.warning)
         self._inboxes: dict[ClientId, Inbox] = {}
         self._script: list[tuple[Instant, bytes]] = []
         self.ledger = Ledger()

@@ -21,6 +21,7 @@ from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.sending.encoding import encrypted_schedule, stored_jobs
 from tidelog.client.sync import ForJedi
+from tidelog.core.state.retention import Retention
 from tidelog.handler.schedules import actor_of
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
@@ -39,7 +40,7 @@ from tidelog.values.large import LargeValues
 from tidelog.values.stores import MemoryValues
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import queue_name
-from tidelog_events.instants import Micros, from_datetime, from_seconds, later, to_datetime
+from tidelog_events.instants import from_datetime, from_seconds, later, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds, parse_state
@@ -129,6 +130,8 @@ class Harness(Assertions):
         eager: call `run_due` after each enqueue and each other command of a client. No time passes, so
             delayed jobs and retries wait for `advance`. A `SyncHarness` also does so when a job of the outbox
             is committed by code without an event loop.
+        retention: the settings that say how long ended jobs and their ids are kept, such as `app.settings`
+            or `Settings(retention_succeeded="1h")`. Without them, the default times apply.
 
     Raises:
         ValueError: a number is out of range, or `start` has no time zone.
@@ -149,11 +152,14 @@ class Harness(Assertions):
         outbox: bool = False,
         replay: bool = False,
         eager: bool = False,
+        retention: Settings | None = None,
     ) -> None:
         if not hasattr(app, "registry"):
             raise TypeError(f"app is {app!r}; import your App and pass the object itself")
         if worker and not hasattr(worker, "policy"):
             raise TypeError(f"worker is {worker!r}; write WorkerSettings(concurrency=…)")
+        if retention is not None and not isinstance(retention, Settings):
+            raise TypeError(f'retention is {retention!r}; write Settings(retention_succeeded="1h")')
         patience = in_seconds(patience)
         if partitions < 1:
             raise ValueError(f"partitions is {partitions}; it must be 1 or more")
@@ -169,7 +175,7 @@ class Harness(Assertions):
             app.observers,
             start=check_time("start", start),
             partitions=partitions,
-            remember=_remember_of(app),
+            retention=_default_retention(app) if retention is None else retention.retention,
             settings=worker or WorkerSettings(),
             lifespan=lambda: app.lifespan(app) if state is None else nullcontext(state),
             raise_failures=raise_failures,
@@ -483,9 +489,10 @@ class _RememberOnly(BaseSettings):
         return Settings.settings_customise_sources(*arguments, **sources)
 
 
-def _remember_of(app: App) -> Micros:
-    """`TIDELOG_REMEMBER` of an application. Raises `SettingsError` if it is wrong."""
+def _default_retention(app: App) -> Retention:
+    """The default times, with `TIDELOG_REMEMBER` of the application. Raises `SettingsError`."""
     try:
-        return from_seconds((known_settings(app) or _RememberOnly()).remember)
+        remember = (known_settings(app) or _RememberOnly()).remember
     except ValidationError:
-        return from_seconds(Settings().remember)  # raises the error that names the variable
+        remember = Settings().remember  # raises the error that names the variable
+    return Settings.model_construct(remember=remember).retention

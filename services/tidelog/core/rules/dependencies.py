@@ -19,8 +19,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tidelog.core.decision import MESSAGE_BYTES, Decision
+from tidelog.core.decision import Decision
+from tidelog.core.keeper import Keeper
 from tidelog.core.messages import (
+    MESSAGE_BYTES,
     DependencyMessage,
     DependentEnded,
     DependentRequeued,
@@ -120,14 +122,15 @@ class _Cascade:
             left += sorted(waiting, key=lambda job_id: state.jobs[job_id].enqueue_sequence, reverse=True)
             remote = state.remote_by_parent.get(parent.job_id, {}).values()
             left += reversed(in_link_order(each for each in remote if each.is_waiting))
+        failure = state.retained.failure_of(parent) if left else None
         while left and decision.size < self._until:
             dependent = left.pop()
             if isinstance(dependent, RemoteDependent):
-                _notify_remote_dependent(decision, dependent, parent.state)
+                _notify_remote_dependent(decision, dependent, parent.state, failure)
             elif dependent in waiting:  # it may have ended meanwhile
                 del waiting[dependent]
                 child = decision.take(dependent)
-                _resolve(decision, child, parent.job_id, parent.state)
+                _resolve(decision, child, parent.job_id, parent.state, failure)
                 if child.state.is_terminal:
                     self.add(child)
         if not waiting:
@@ -135,18 +138,21 @@ class _Cascade:
         return not left
 
 
-def resolve_remote_parent(decision: Decision, child: Job, parent_id: JobId, parent_state: JobState) -> None:
+def resolve_remote_parent(decision: Decision, child: Job, message: ParentEnded) -> None:
     """Resolve a job whose parent in another partition has ended, and the cascade."""
-    _resolve(decision, child, parent_id, parent_state)
+    _resolve(decision, child, message.parent_id, message.state, message.failure)
     if child.state.is_terminal:
         resolve_dependents(decision, child)
 
 
-def _resolve(decision: Decision, child: Job, parent_id: JobId, parent_state: JobState) -> None:
+def _resolve(
+    decision: Decision, child: Job, parent_id: JobId, parent_state: JobState, failure: Keeper | None
+) -> None:
     remaining = 0 if opens(parent_state, child.mode) else child.parents_remaining - 1
     cause = None
     if fails(parent_state, child.mode):
         cause = failure_cause(parent_state)
+        child.failure = failure
     elif remaining == 0 and child.mode is DependencyMode.ON_FAILURE and not opens(parent_state, child.mode):
         cause = CancelCause(CancelKind.NO_PARENT_FAILED)
     if cause is not None:
@@ -176,6 +182,8 @@ def _count_member(decision: Decision, member: Job) -> Job | None:
     counts = replace(batch.batch, members=batch.joined, **{count: getattr(batch.batch, count) + 1})
     fields = decision.fact_fields(batch)
     decision.emit(MemberEnded(**fields, member_id=member.job_id, member_state=member.state, batch=counts))
+    if batch.mode is DependencyMode.ON_SUCCESS:
+        batch.failure = decision.state.retained.failure_of(member) or batch.failure
     resolve_batch(decision, batch, counts)
     return batch
 
@@ -188,6 +196,8 @@ def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:
     if MEMBERS.is_closed(batch):
         return
     if batch.mode is DependencyMode.ON_SUCCESS and batch.member_failure is not None:
+        if batch.failure is not None:  # the member may have failed long ago, but the batch fails only now
+            batch.failure = replace(batch.failure, at=decision.now)
         decision.cancel(batch, CancelCause(CancelKind.MEMBER_FAILURE, batch.member_failure))
     elif batch.mode is DependencyMode.ON_FAILURE and not counts.failed:
         decision.cancel(batch, CancelCause(CancelKind.NO_MEMBER_FAILED))
@@ -273,6 +283,7 @@ def reply_to_link(decision: Decision, dependent: RemoteDependent, parent: Job | 
             link,
             state=None if parent is None else parent.state,
             parent_sequence=None if parent is None else parent.enqueue_sequence,
+            failure=None if parent is None else decision.state.retained.failure_of(parent),
         )
     )
 
@@ -285,12 +296,16 @@ def set_deadline(decision: Decision, pending: PendingEnqueue) -> None:
     decision.state.pending.changed[pending.job_id] = None
 
 
-def _notify_remote_dependent(decision: Decision, dependent: RemoteDependent, ended_as: JobState) -> None:
+def _notify_remote_dependent(
+    decision: Decision, dependent: RemoteDependent, ended_as: JobState, failure: Keeper | None
+) -> None:
     link = dependent.link
     if decision.state.remote_dependents.get(link.key) is dependent:  # it may have ended meanwhile
         dependent.is_waiting = False
         decision.state.remote_dependents.changed[link.key] = None
-        decision.messages.append(derive(ParentEnded, link, cause_command_id=decision.cause, state=ended_as))
+        decision.messages.append(
+            derive(ParentEnded, link, cause_command_id=decision.cause, state=ended_as, failure=failure)
+        )
         decision.size += 2 * MESSAGE_BYTES
 
 
@@ -303,6 +318,8 @@ def dependent_ended(decision: Decision, message: DependentEnded) -> None:
     state.remote_dependents.changed[message.key] = None
     parent = state.jobs.load(message.parent_id)
     if parent is not None:
+        if message.failure is not None:
+            decision.keep(parent, message.failure)
         state.retained.purge_if_due(parent, state.now)
 
 
@@ -310,16 +327,7 @@ def dependent_requeued(decision: Decision, message: DependentRequeued) -> None:
     """Keep the parent of a job in another partition that was requeued, if the parent still exists."""
     parent = decision.state.jobs.find(message.parent_id, message.parent_sequence)
     if parent is not None:
-        keep_parent(decision, derive(LinkParent, message), parent)
-
-
-def keep_parent(decision: Decision, link: LinkParent, parent: Job) -> None:
-    """Keep a parent until its dependent in another partition ends. The dependent no longer waits for it."""
-    state = decision.state
-    dependent = RemoteDependent(link=link, parent_sequence=parent.enqueue_sequence)
-    state.remote_dependents[link.key] = dependent
-    state.remote_by_parent.setdefault(parent.job_id, {})[link.key] = dependent
-    state.remote_dependents.changed[link.key] = None
+        decision.state.keep_parent(derive(LinkParent, message), parent)
 
 
 def _forget(decision: Decision, message: DependencyMessage) -> None:

@@ -24,16 +24,16 @@ from tidelog.core.rules.dependencies import (
 )
 from tidelog.core.rules.unique import replace_waiting
 from tidelog.core.state.entities import JOB_FIELD_BYTES, UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
-from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates
+from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates, fails
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.calls import Caller
 from tidelog_events.causes import DEADLINE_PASSED, CancelCause
 from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
 from tidelog_events.instants import later
-from tidelog_events.replies import EnqueueReply, Result
+from tidelog_events.replies import ControlReply, EnqueueReply, Result
 from tidelog_events.retry import stored_retry
-from tidelog_events.specs import SignalSpec, copy_job_spec
+from tidelog_events.specs import BatchCounts, SignalSpec, copy_job_spec
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
 from tidelog_events.transitions import Enqueued, Revived
 from tidelog_events.wire import constructor, derive
@@ -260,10 +260,8 @@ def _revive(decision: Decision, command: Revive, job: Job, parents: Parents) -> 
     """Revive a job whose parents are known. Returns False if that is not possible."""
     states = _states(parents)
     counts = counts_after_revival(decision.state, job)
-    is_taken = job.unique_key is not None and bool(decision.state.queue(job.queue).holders(job.unique_key))
-    lacks_member = job.batch is not None and counts is None
-    if len(states) < len(parents) or PARENTS.failure(job, states) is not None or is_taken or lacks_member:
-        decision.reply(command, Result.NOT_REVIVABLE)
+    if (obstacle := _obstacle(decision, job, parents, counts)) is not None:
+        decision.reply(command, Result.NOT_REVIVABLE, ControlReply, message=f"cannot be revived: {obstacle}")
         return False
     needs_parents = PARENTS.closes(job, states)
     needs_members = counts is not None and counts.ended < counts.members
@@ -282,6 +280,21 @@ def _revive(decision: Decision, command: Revive, job: Job, parents: Parents) -> 
     decision.wake_claims(job.queue)
     decision.reply(command, Result.REVIVED)
     return True
+
+
+def _obstacle(decision: Decision, job: Job, parents: Parents, counts: BatchCounts | None) -> str | None:
+    """Why a job cannot be revived, and what to do. None if it can."""
+    for parent_id, parent in parents.items():
+        if parent == UNKNOWN_PARENT:
+            return f"its parent {parent_id} was purged. Enqueue the work again."
+    for parent_id, state in _states(parents).items():
+        if fails(state, job.mode):
+            return f"its parent {parent_id} is {state}. Requeue or revive parents first."
+    if job.unique_key is not None and (holders := decision.state.queue(job.queue).holders(job.unique_key)):
+        return f"{holders[0].job_id} has its unique key. Let that job end, or cancel it."
+    if job.batch is not None and counts is None:
+        return "a member that has not succeeded was purged, or cancelled permanently. Start a new batch."
+    return None
 
 
 # Pending enqueues and revives
@@ -327,6 +340,7 @@ def parent_linked(decision: Decision, message: ParentLinked) -> None:
     if pending is not None and pending.number == message.pending_number:
         known = pending.parents.get(message.parent_id, UNKNOWN_PARENT)
         if known is None:
+            pending.failure = message.failure or pending.failure
             _parent_found(decision, pending, message.parent_id, parent)
         if known is None or not known.is_open:
             return
@@ -342,13 +356,14 @@ def parent_ended(decision: Decision, message: ParentEnded) -> None:
         reported = pending.parents.get(message.parent_id)
         if reported is not None:
             pending.parents[message.parent_id] = ParentState(state=message.state, sequence=reported.sequence)
+            pending.failure = message.failure or pending.failure
             state.pending.changed[pending.job_id] = None
         return
     child = state.jobs.load(message.child_id)
     if child is None or child.pending_number != message.pending_number:
         return  # a late message about an earlier job with this id
     if message.parent_id in child.open_parents:
-        resolve_remote_parent(decision, child, message.parent_id, message.state)
+        resolve_remote_parent(decision, child, message)
 
 
 def expire_pending_enqueues(decision: Decision) -> None:

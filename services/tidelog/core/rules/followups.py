@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision
 from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkParent
 from tidelog.core.rules.batches import close
-from tidelog.core.rules.dependencies import keep_parent
 from tidelog.core.rules.enqueue import create_job, exceeded_limit
 from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
@@ -71,16 +70,14 @@ def _send(decision: Decision, command: Enqueue, job_id: JobId, worker_id: Worker
     state = decision.state
     link = None
     if command.parents:
-        state.next_pending_number += 1
         link = LinkParent(
             child_id=job_id,
             child_partition=partition_of(queue_of(job_id), state.partitions),
-            # Negative, because the partition of the child numbers its pending enqueues itself.
-            pending_number=-state.next_pending_number,
+            pending_number=state.new_link_number(),
             parent_id=reporter.job_id,
             cause_command_id=decision.cause,
         )
-        keep_parent(decision, link, reporter)
+        state.keep_parent(link, reporter)
     decision.messages.append(
         FollowUp(
             cause_command_id=decision.cause,

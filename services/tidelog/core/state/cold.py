@@ -41,6 +41,7 @@ class ColdJob(Message, tag_field="version", tag=Job.__struct_config__.tag):
 
     job_id: JobId
     queue: QueueName
+    wire_name: str
     state: JobState
     enqueue_sequence: Sequence
     due_time: Instant
@@ -75,6 +76,7 @@ def cooled(job: Job) -> ColdJob:
     cold = _new_cold_job(
         job_id=job.job_id,
         queue=intern(job.queue),
+        wire_name=intern(job.wire_name),
         state=job.state,
         enqueue_sequence=job.enqueue_sequence,
         due_time=job.due_time,

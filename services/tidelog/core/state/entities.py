@@ -12,6 +12,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
+from tidelog.core.keeper import Keeper
 from tidelog.core.messages import LinkParent
 from tidelog.core.state.journal import Journal
 from tidelog.core.state.limits import TokenBucket
@@ -113,6 +114,9 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         replacement: the newest job that took its unique key while it ran. That job may have ended since.
         journal: its steps, cursor and waits; None if it has never had any.
         lost_leases: how many of its leases have expired in a row.
+        failure: the failure that has cancelled it through a parent or a member, or that will cancel a batch.
+        kept_for: of the jobs whose repair may need it, the one that is kept longest.
+        holds_parents: for a join that has succeeded, whether other partitions still keep its parents.
     """
 
     # Its name in the entry is "changed", because "version" is the tag there.
@@ -138,6 +142,9 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     replaces_half_done: bool = False
     lost_leases: int = 0
     replacement: Replacement | None = None
+    failure: Keeper | None = None
+    kept_for: Keeper | None = None
+    holds_parents: bool = False
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -323,6 +330,7 @@ class PendingEnqueue(Message, tag_field="version", tag=1):
         kept_jobs: parents in its own partition, and the job to be revived. They are not purged while it is
             pending.
         deadline: when its dependents stop waiting for it; None if none wait.
+        failure: a failure that a parent in another partition has reported.
     """
 
     job_id: JobId
@@ -332,6 +340,7 @@ class PendingEnqueue(Message, tag_field="version", tag=1):
     held_commands: list[HeldCommand] = msgspec.field(default_factory=list, name="held")
     kept_jobs: list[JobId] = msgspec.field(default_factory=list, name="held_parents")
     deadline: Instant | None = msgspec.field(default=None, name="contested_until")
+    failure: Keeper | None = None
 
     def hold(self, command: HeldCommand) -> bool:
         """Hold a command until the enqueue is decided. Returns False if there is no room for it."""

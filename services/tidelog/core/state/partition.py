@@ -15,10 +15,11 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
-from tidelog.core.messages import DependencyKey
+from tidelog.core.messages import DependencyKey, LinkParent
 from tidelog.core.state.archive import Archive, JobTable
 from tidelog.core.state.checkpoint import DirtyJobs
 from tidelog.core.state.claims import KnownPolicies, Parking
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import (
     REMOTE_DEPENDENTS,
     HeldCommand,
@@ -191,6 +192,18 @@ class PartitionState:
             return False
         self.pending.changed[job_id] = None
         return True
+
+    def new_link_number(self) -> int:
+        """A number for a link that the parent's partition creates. No pending enqueue has a negative one."""
+        self.next_pending_number += 1
+        return -self.next_pending_number
+
+    def keep_parent(self, link: LinkParent, parent: AnyJob) -> None:
+        """Keep a parent until a message says that its dependent, which does not wait for it, has ended."""
+        dependent = RemoteDependent(link=link, parent_sequence=parent.enqueue_sequence)
+        self.remote_dependents[link.key] = dependent
+        self.remote_by_parent.setdefault(parent.job_id, {})[link.key] = dependent
+        self.remote_dependents.changed[link.key] = None
 
     def is_taken(self, job_id: JobId) -> bool:
         """Whether a job or a pending enqueue has this id, or a purged job had it."""

@@ -6,25 +6,34 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import Final
 
+from tidelog.core.keeper import Keeper
 from tidelog.core.state.archive import JobTable
 from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import HeapEntry, Job
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, JobState
+from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
 """Archived jobs are purged in groups, so a purge may be late by one thousandth of the retention time."""
+_QUESTIONS: Final = 14
+"""How often a job asks a keeper that has no end yet, within the retention time of a dead letter."""
+_JOIN_LEVELS: Final = 3
+"""Enough for the 10,000 jobs of a workflow, with 16 parents for each join."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
     """How long a job is kept after it has ended, by its state.
 
-    `remember` is how long its id stays taken after that.
+    Attributes:
+        remember: how long its id stays taken after that.
+        keeps_for_repair: whether failures, batches and joins keep the jobs that they need (docs/adr/0021).
     """
 
     succeeded: Micros = Micros(_DAY)
@@ -32,6 +41,7 @@ class Retention:
     dead_lettered: Micros = Micros(14 * _DAY)
     quarantined: Micros = Micros(14 * _DAY)
     remember: Micros = Micros(0)
+    keeps_for_repair: bool = False
 
     def of(self, state: JobState) -> Micros:
         """The retention time of a terminal state."""
@@ -45,6 +55,12 @@ class Retention:
             case JobState.QUARANTINED:
                 return self.quarantined
         raise ValueError(f"{state} is not a terminal state")
+
+    def end_of(self, keeper: Keeper) -> Instant:
+        """Until when a keeper keeps other jobs, before they ask it again."""
+        if keeper.state is None:
+            return Instant(keeper.at + max(self.dead_lettered // _QUESTIONS, SECOND))
+        return Instant(keeper.at + self.of(keeper.state))
 
 
 class RetainedJobs:
@@ -63,7 +79,9 @@ class RetainedJobs:
 
     __slots__ = (
         "_jobs",
+        "_joined_parents",
         "_kept_members",
+        "_kept_timers",
         "_released_members",
         "_remote_parents",
         "_retention",
@@ -78,11 +96,49 @@ class RetainedJobs:
         self.references: dict[JobId, int] = {}
         self._timers: list[HeapEntry] = []
         """A heap of the ended jobs in memory, by the end of their retention time."""
-        self._kept_members: dict[JobId, list[HeapEntry]] = {}
+        self._kept_timers: list[tuple[Instant, JobId]] = []
+        """A heap of the jobs that only a keeper keeps, by the end of its time. It outlasts their eviction."""
+        self._joined_parents: dict[JobId, list[JobId]] = {}
+        """For each job that has not ended, the parents of its joins to which it has added a reference."""
+        self._kept_members: dict[JobId, dict[JobId, None]] = {}
         """The members whose retention time is over, by the batch that still keeps them."""
-        self._released_members: deque[HeapEntry] = deque()
-        """The kept members of batches that have ended. There may be a million, so they are purged in
-        parts."""
+        self._released_members: deque[JobId] = deque()
+        """The kept members of batches that have ended or were purged. There may be a million, so they are
+        purged in parts."""
+
+    # Parents
+
+    def add_dependent(self, job: AnyJob) -> None:
+        """Keep the parents in this partition that a job can read, until `remove_dependent`."""
+        parents = self._jobs.local_parents(job)
+        for parent in parents:
+            self.add_reference(parent.job_id)
+        if job.wire_name != JOIN_WIRE_NAME and (joined := self._behind_joins(parents)):
+            self._joined_parents[job.job_id] = [parent.job_id for parent in joined]
+            for parent in joined:
+                self.add_reference(parent.job_id)
+
+    def remove_dependent(self, job: Job, now: Instant) -> None:
+        """Undo `add_dependent`, because the job has ended."""
+        for parent in self._jobs.local_parents(job):
+            self.remove_reference(parent, now)
+        for parent_id in self._joined_parents.pop(job.job_id, ()):
+            self.remove_reference(self._jobs[parent_id], now)
+
+    def parents_read_by(self, job: Job) -> list[AnyJob]:
+        """The parents of a job in this partition, and those of its joins. A join comes before its parents."""
+        parents = self._jobs.local_parents(job)
+        return parents + self._behind_joins(parents)
+
+    def _behind_joins(self, parents: list[AnyJob]) -> list[AnyJob]:
+        found: list[AnyJob] = []
+        for _ in range(_JOIN_LEVELS if self._retention.keeps_for_repair else 0):
+            joins = [parent for parent in parents if parent.wire_name == JOIN_WIRE_NAME]
+            if not joins:
+                break
+            parents = [parent for join in joins for parent in self._jobs.local_parents(join)]
+            found += parents
+        return found
 
     def add_reference(self, job_id: JobId) -> None:
         """Keep a job after its retention time, because another one needs it as a parent."""
@@ -106,26 +162,77 @@ class RetainedJobs:
             or job.order_position is not None
         )
 
+    # Batches
+
     def keeping_batch(self, job: Job) -> Job | None:
         """The batch that keeps a member past its retention time, or None.
 
-        A batch keeps its members until it ends. A batch that was requeued does not keep them again.
+        A batch keeps its members as long as it exists. Against a purge by hand, and without
+        `keeps_for_repair`, it keeps them only while it waits for them and during its first run after that.
         """
         batch = self._jobs.batch_of(job)
-        if batch is None or batch.state.is_terminal or batch.last_end >= batch.revived_at:
-            return None
-        return batch
+        if batch is None or (self._retention.keeps_for_repair and not job.purge_requested):
+            return batch
+        has_ended = batch.state.is_terminal or batch.last_end >= batch.revived_at
+        return None if has_ended else batch
 
     def release_members(self, batch: Job) -> None:
-        """Let the next timers purge the members that an ended batch has kept past their retention time."""
+        """Let the next timers look at the members that a batch has kept past their retention time."""
         self._released_members.extend(self._kept_members.pop(batch.job_id, ()))
 
+    # Repairs
+
+    def failure_of(self, job: AnyJob) -> Keeper | None:
+        """A job itself if it has failed, or the failure because of which it was cancelled. Otherwise None."""
+        if job.state is SUCCEEDED or not job.state.is_terminal or not self._retention.keeps_for_repair:
+            return None
+        job = self._jobs.peek(job)
+        if job.state is JobState.CANCELLED:
+            return job.failure if job.is_revivable else None
+        at = job.terminal_at or job.updated_at
+        return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=at)
+
+    def as_keeper(self, job: Job, now: Instant) -> Keeper:
+        """A job as it is now, for another one that asks whether it is still needed."""
+        if job.terminal_at is None or job.stops_order or self.retained_until(job) is None:
+            return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=None, at=now)
+        return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=job.terminal_at)
+
+    def keeper_of(self, job: Job) -> Keeper | None:
+        """The keeper that has a say in the purge of a job, or None."""
+        return job.kept_for if self._retention.keeps_for_repair and not job.purge_requested else None
+
+    def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
+        """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed."""
+        if not self._retention.keeps_for_repair:
+            return False
+        end_of = self._retention.end_of
+        if job.kept_for is not None and end_of(job.kept_for) >= end_of(keeper):
+            return False
+        end = self.retained_until(job)
+        if end is not None and end <= now and self._kept_until(job, now) is None:
+            self.add_timer(job, now)  # its own timer may have fired while another job needed it
+        job.kept_for = keeper
+        return True
+
+    def _kept_until(self, job: Job, now: Instant) -> Instant | None:
+        """When the time of a job's keeper is over. None if it has no keeper, or that time is over now."""
+        if job.kept_for is None or (keeper := self.keeper_of(job)) is None:
+            return None
+        end = self._retention.end_of(keeper)
+        return end if end > now else None
+
+    # Timers
+
     def purge_if_due(self, job: Job, now: Instant) -> None:
-        """Purge a job with the next timers, if its retention time is over and no other job needs it."""
+        """Purge a job with the next timers, if its retention time is over and no other job needs it.
+
+        A job whose keeper lasts has a timer already.
+        """
         if self._jobs.archive is not None:
             self._jobs.evictable.add(job.job_id)
         end = self.retained_until(job)
-        if end is not None and end <= now and not self.is_needed(job):
+        if end is not None and end <= now and self._kept_until(job, now) is None and not self.is_needed(job):
             self.add_timer(job, now)
 
     def retained_until(self, job: Job) -> Instant | None:
@@ -141,27 +248,36 @@ class RetainedJobs:
         heappush(self._timers, (due, job.enqueue_sequence, job.job_id))
 
     def take_due(self, now: Instant, limit: int) -> list[Job]:
-        """The jobs to purge now, by enqueue sequence. Looks at no more than `limit` timers."""
+        """The jobs to purge now, by enqueue sequence. Looks at no more than `limit` timers.
+
+        The time of their keepers is over too, but the caller has to ask these.
+        """
         self._load_due(now, limit)
-        due: dict[JobId, Job] = {}
-        timers = self._timers
-        while limit and (self._released_members or (timers and timers[0][0] <= now)):
-            limit -= 1
-            entry = self._released_members.popleft() if self._released_members else heappop(timers)
-            job = self._jobs.find(entry[2], entry[1])
-            if job is None or self.is_needed(job):
+        due: list[Job] = []
+        for job_id in dict.fromkeys(islice(self._fired(now), limit)):
+            job = self._jobs.load(job_id)
+            if job is None or (end := self.retained_until(job)) is None or end > now:
                 continue
-            end = self.retained_until(job)
-            if end is None or end > now:
+            if (kept_until := self._kept_until(job, now)) is not None:
+                heappush(self._kept_timers, (kept_until, job_id))
+            elif self.is_needed(job):
                 continue
-            batch = self.keeping_batch(job)
-            if batch is None:
-                due[job.job_id] = job
+            elif (batch := self.keeping_batch(job)) is not None:
+                self._kept_members.setdefault(batch.job_id, {})[job_id] = None
             else:
-                self._kept_members.setdefault(batch.job_id, []).append(entry)
+                due.append(job)
         if due:  # with each purge, so that ids that are free again do not pile up
             self._jobs.purged.release(Instant(now - self._retention.remember), self._jobs.archive)
-        return sorted(due.values(), key=lambda job: job.enqueue_sequence)
+        return sorted(due, key=lambda job: job.enqueue_sequence)
+
+    def _fired(self, now: Instant) -> Iterator[JobId]:
+        """Remove the timers that are due, one by one, and yield their jobs."""
+        while self._released_members:
+            yield self._released_members.popleft()
+        while self._timers and self._timers[0][0] <= now:
+            yield heappop(self._timers)[2]
+        while self._kept_timers and self._kept_timers[0][0] <= now:
+            yield heappop(self._kept_timers)[1]
 
     def _load_due(self, now: Instant, limit: int) -> None:
         """Set the timers of the archived jobs whose retention time is over."""
@@ -183,6 +299,8 @@ class RetainedJobs:
             yield now
         if self._timers:
             yield self._timers[0][0]
+        if self._kept_timers:
+            yield self._kept_timers[0][0]
         if self._jobs.archive is not None:
             for state, ended in self._jobs.archive.first_ends().items():
                 retention = self._retention.of(state)
