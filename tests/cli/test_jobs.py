@@ -288,5 +288,12 @@ def test_a_workflow_is_shown_and_cancelled(running: Installation) -> None:
     assert shown["steps"]["first"]["terminal_at"] is None
     assert running.run("workflow", "import:7", "--cancel").stdout == "2 cancelled\n"
     assert running.run("workflow", "import:7").stdout.startswith("import:7: 2 Cancelled\n\n-  first ")
+    repaired = running.run("workflow", "import:7", "--repair").stdout.splitlines()
+    assert repaired[0] == "0 requeued, 0 revived, 2 left"
+    assert repaired[1].startswith("w1/import:7:first was cancelled with the cause ")
+    assert running.json("workflow", "import:7", "--repair")["left"].keys() == {
+        "w1/import:7:first",
+        "w2/import:7:second",
+    }
     assert running.run("workflow", "import:8").stdout == "NotFound\n"
     assert running.run("workflow", "import:7", "--cancel", "--repair").exit_code == 2

@@ -485,5 +485,7 @@ def test_a_workflow_is_shown_cancelled_and_repaired(api: httpx.Client) -> None:
     steps = api.get("/api/v1/workflows/w", headers=position).json()["steps"]
     assert steps["b"]["parents"] == ["flows/w:a"]
     assert sorted(api.post("/api/v1/workflows/w/cancel").json()["cancelled"]) == ["flows/w:a", "flows/w:b"]
-    assert api.post("/api/v1/workflows/w/repair").json() == {"requeued": [], "revived": []}
+    reason = "was cancelled with the cause 'bot (api)', which no repair takes back."
+    left = {"flows/w:a": reason, "flows/w:b": reason}
+    assert api.post("/api/v1/workflows/w/repair").json() == {"requeued": [], "revived": [], "left": left}
     assert api.get("/api/v1/workflows/none").status_code == 404

@@ -50,6 +50,20 @@ def test_after_an_action_the_page_shows_the_new_state_and_who_did_it(
     assert form_of(resumed, "pause_queue", "forms")
 
 
+def test_the_repair_of_a_workflow_names_the_jobs_that_it_leaves(site: Site, browser: httpx.Client) -> None:
+    with site.api("left", "enqueue") as api:
+        for key in "abc":
+            job = {"job_id": f"forms/left:{key}", "wire_name": "greet", "workflow_id": "left"}
+            assert api.post("/api/v1/jobs", json=job).status_code == 201
+    assert site.installation.run("workflow", "left", "--cancel", "--actor", "<ann>").exit_code == 0
+    page = browser.get("/workflows/left")
+    [csrf] = set(re.findall(r'name="csrf" value="([^"]*)"', page.text))
+    address, referer = "/workflow-actions/repair?workflow_id=left", {"Referer": str(page.url)}
+    repaired = browser.post(address, data={"csrf": csrf}, headers=referer)
+    assert "forms/left:a was cancelled with the cause &#39;&lt;ann&gt;&#39;" in repaired.text
+    assert "The repair has left 1 more." in repaired.text
+
+
 def test_a_form_that_is_sent_again_says_that_the_job_has_ended(site: Site, browser: httpx.Client) -> None:
     site.installation.enqueue("greet", "forms/twice", {"name": "x"}, "--delay", "3600")
     page = browser.get("/jobs/forms/twice")

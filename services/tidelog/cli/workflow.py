@@ -15,6 +15,7 @@ from tidelog.runtime.connections import open_client, open_projection
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 
 if TYPE_CHECKING:
+    from tidelog.client.building.workflow import Repair
     from tidelog_events.workflow_record import JobGroup, WorkflowRecord
 
 _MAX_ROWS: Final = 30
@@ -72,13 +73,25 @@ async def workflow(
         return
     async with open_client(settings, reads=True) as client:
         if repair:
-            done = (await client.repair_workflow(workflow_id, actor=actor, timeout=timeout))._asdict()
-        else:
-            done = {"cancelled": await client.cancel_workflow(workflow_id, actor=actor, timeout=timeout)}
+            _print_repair(await client.repair_workflow(workflow_id, actor=actor, timeout=timeout), as_json)
+            return
+        cancelled = await client.cancel_workflow(workflow_id, actor=actor, timeout=timeout)
     if as_json:
-        print_json(done)
+        print_json({"cancelled": cancelled})
     else:
-        print_line(", ".join(f"{len(job_ids)} {what}" for what, job_ids in done.items()))
+        print_line(f"{len(cancelled)} cancelled")
+
+
+def _print_repair(repair: Repair, as_json: bool) -> None:
+    from tidelog.client.repairing import sentences_about_left
+
+    if as_json:
+        print_json({"requeued": repair.requeued, "revived": repair.revived, "left": dict(repair.left)})
+        return
+    counts = f"{len(repair.requeued)} requeued, {len(repair.revived)} revived"
+    print_line(f"{counts}, {len(repair.left)} left" if repair.left else counts)
+    for sentence in sentences_about_left(repair, _MAX_ROWS):
+        print_line(sentence)
 
 
 def draw(workflow: WorkflowRecord) -> list[str]:

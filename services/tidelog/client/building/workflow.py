@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple, Unpack
 
 from tidelog.client.building.ids import new_id
@@ -106,8 +107,18 @@ class Workflow:
         return self._job_ids[name]
 
 
-class Repair(NamedTuple):
-    """The jobs that `Client.repair_workflow` has started again."""
-
+class _Restarted(NamedTuple):
     requeued: list[str]
     revived: list[str]
+
+
+class Repair(_Restarted):
+    """What `Client.repair_workflow` has done. It unpacks into `requeued` and `revived`.
+
+    Attributes:
+        requeued: the dead-lettered and quarantined jobs that it has started again.
+        revived: the cancelled jobs that wait for their parents or members again.
+        left: the jobs that stay cancelled or failed, each with the reason.
+    """
+
+    left: Mapping[str, str] = MappingProxyType({})

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
+from typing import Final
 
 from tidelog.client.building.enqueue_hooks import runs_hooks, tags_from
 from tidelog.client.building.workflow import Repair, Workflow
@@ -13,16 +13,17 @@ from tidelog.client.errors import DEFAULT_TIMEOUT, WITHOUT_EFFECT
 from tidelog.client.lists.bulk_actions import BulkResult
 from tidelog.client.lists.cancelling import STATE_ORDER, Cancellation
 from tidelog.client.methods.base import ClientBase, access_to_jobs
-from tidelog.client.sending.many import generations, submit_many, without_blocking
-from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.commands import Cancel, Requeue, Revive
+from tidelog.client.repairing import WorkflowRepair, sentences_about_left
+from tidelog.client.sending.many import submit_many, without_blocking
+from tidelog_events.commands import Cancel
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
-from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
+from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowRecord
 from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _logger = logging.getLogger("tidelog.client.client")
+_LOGGED_JOBS: Final = 3
 
 
 class WorkflowMethods(ClientBase):
@@ -87,6 +88,7 @@ class WorkflowMethods(ClientBase):
 
         Requeues the jobs that are DeadLettered or Quarantined, and revives those that were cancelled because
         of them. Jobs that have succeeded do not run again. If the call is interrupted, repeat it.
+        The result's `left` names the jobs that stay cancelled or failed, and a warning is logged for them.
 
         Raises:
             ReplyTimeout: it is safe to repeat the call.
@@ -94,22 +96,12 @@ class WorkflowMethods(ClientBase):
         timeout = in_seconds(timeout)
         model = await self.reads.current(None, timeout)
         ended = await model.workflow_jobs(workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED})
-        cancelled = [
-            (job, CancelCause.parse(job.terminal_cause).kind)
-            for job in ended
-            if job.state is JobState.CANCELLED
-        ]
-        # Batches come first, so that their members can add follow-ups to them.
-        batches = [job for job, kind in cancelled if kind is CancelKind.MEMBER_FAILURE]
-        revived = await self._control_jobs(Revive, batches, actor, timeout)
-        failed = [job for job in ended if job.state in REQUEUEABLE_STATES]
-        requeued = await self._control_jobs(Requeue, failed, actor, timeout)
-        children: dict[str, WorkflowJob] = {
-            job.job_id: job for job, kind in cancelled if kind is CancelKind.PARENT_FAILURE
-        }
-        for generation in generations(children):
-            revived += await self._control_jobs(Revive, generation, actor, timeout)
-        return Repair(requeued, revived)
+        control = partial(self._dispatcher.control_all, actor=actor, timeout=timeout)
+        repair = await WorkflowRepair(ended, control).run()
+        if repair.left:
+            sentences = " ".join(sentences_about_left(repair, _LOGGED_JOBS))
+            _logger.warning("The workflow %r is not fully repaired. %s", workflow_id, sentences)
+        return repair
 
     async def _cancel_latest_first(self, workflow_id: str, actor: str | None, timeout: float) -> list[str]:
         """Cancel a workflow without the right to list jobs."""
@@ -118,20 +110,9 @@ class WorkflowMethods(ClientBase):
             live = await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
             if not (jobs := [job for job in reversed(live) if not job.cancel_requested]):
                 return cancelled
-            cancelled += await self._control_jobs(Cancel, jobs, actor, timeout)
-
-    async def _control_jobs(
-        self,
-        cls: type[Cancel | Requeue | Revive],
-        jobs: Iterable[WorkflowJob],
-        actor: str | None,
-        timeout: float,
-    ) -> list[str]:
-        """Send a command about each job. Returns the ids of those that it affected, except for joins."""
-        jobs = list(jobs)
-        replies = await self._dispatcher.control_all(cls, jobs, actor, timeout)
-        return [
-            job.job_id
-            for job, reply in zip(jobs, replies, strict=True)
-            if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
-        ]
+            replies = await self._dispatcher.control_all(Cancel, jobs, actor, timeout)
+            cancelled += [
+                job.job_id
+                for job, reply in zip(jobs, replies, strict=True)
+                if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
+            ]

@@ -451,10 +451,14 @@ async def cancel_workflow(
 
 @dataclass(frozen=True, slots=True)
 class Repaired:
-    """The jobs that were requeued, and the cancelled jobs that now wait for them again."""
+    """The jobs that were requeued, and the cancelled jobs that now wait for them again.
+
+    `left` has the jobs that stay cancelled or failed, each with the reason.
+    """
 
     requeued: list[str]
     revived: list[str]
+    left: dict[str, str]
 
 
 @V1.post(
@@ -467,7 +471,8 @@ async def repair_workflow(
 ) -> Response:
     """Requeue a workflow's dead-lettered and quarantined jobs, and revive the jobs that they cancelled."""
     client = await connections_of(request).client()
-    return json_response(Repaired(*await client.repair_workflow(workflow_id, actor=access.actor)))
+    repair = await client.repair_workflow(workflow_id, actor=access.actor)
+    return json_response(Repaired(repair.requeued, repair.revived, dict(repair.left)))
 
 
 # After the two above, because an id may contain slashes.

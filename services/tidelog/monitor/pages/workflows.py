@@ -6,6 +6,7 @@ from typing import Final
 
 from starlette.responses import Response
 
+from tidelog.client.repairing import sentences_about_left
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.graph import HEIGHT, WIDTH, draw, part_of
 from tidelog.monitor.rendering.page import Page, Variables, action, page
@@ -20,6 +21,8 @@ _MAX_NODES: Final = 60
 _MAX_DRAWN: Final = 100
 """If there are still more nodes, only a part is drawn."""
 _MAX_ROWS: Final = 200
+_NAMED_JOBS: Final = 2
+"""A notice has room for this many of the jobs that a repair has left."""
 _BEFORE: Final = 2
 """A part begins this many jobs before the first one that has not succeeded."""
 _STATES: Final = (
@@ -91,9 +94,8 @@ async def repair(page: Page) -> Response:
     """Requeue the dead-lettered and quarantined jobs, and revive the jobs that they cancelled."""
     client = await page.connections.client()
     done = await client.repair_workflow(_workflow_id(page), actor=page.visit.access.actor)
-    return page.back(
-        f"{plural(len(done.requeued), 'job')} requeued, {len(done.revived)} wait for them again."
-    )
+    counts = f"{plural(len(done.requeued), 'job')} requeued, {len(done.revived)} wait for them again."
+    return page.back(" ".join([counts, *sentences_about_left(done, _NAMED_JOBS)]))
 
 
 @action("/workflow-actions/cancel", scope=Scope.CANCEL)
