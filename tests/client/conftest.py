@@ -13,6 +13,7 @@ from tests.client.core_engine import (
     ProbedLog,
     running_engine,
 )
+from tests.client.read_models import read_model  # noqa: F401
 
 from tidelog.client.client import Client
 

@@ -19,6 +19,8 @@ from tidelog_postgres.errors import InvalidQuery
 
 # ruff: noqa: S311  the cases are seeded
 
+pytestmark = pytest.mark.usefixtures("read_model")
+
 app = App()
 OFTEN = Retry(max_attempts=1_000, delays=[2])
 QUEUES = ("a", "b", "c")

@@ -6,12 +6,14 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tidelog import App, Retry
+from tidelog import App, CancelJob, Retry
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.job_query import BulkResult
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
 from tidelog_postgres.errors import InvalidQuery
+
+pytestmark = pytest.mark.usefixtures("read_model")
 
 app = App()
 ONCE = Retry(max_attempts=1)
@@ -25,6 +27,11 @@ async def fail(number: int = 0) -> None:
 @app.job("sleep", queue="naps")
 async def sleep() -> str:
     return "rested"
+
+
+@app.job("explain", queue="mail", retry=ONCE)
+async def explain(cancels: bool = False) -> None:
+    raise CancelJob("no " * 100) if cancels else ValueError("no address\npostcode is missing")
 
 
 async def test_lists_have_the_jobs_that_match_all_filters() -> None:
@@ -52,6 +59,19 @@ async def test_lists_have_the_jobs_that_match_all_filters() -> None:
         assert [job.job_id for page in (first, last) for job in page.jobs] == [retried, failed]
         assert last.after is None
         assert [job.job_id for job in (await client.jobs().page(arguments="number=7")).jobs] == [failed]
+
+
+async def test_a_list_has_the_short_form_of_a_cause() -> None:
+    async with Harness(app) as h, app.client() as client:
+        failed = await client.enqueue(explain.job())
+        await h.advance(1)
+        await client.enqueue(explain.job(cancels=True))
+        await h.advance(1)
+        await client.enqueue(fail.job(), retry=Retry(max_attempts=2))
+        await h.run_due()
+        first, cancelled, retried = [job.terminal_cause async for job in client.jobs(order="earliest")]
+        assert (first, len(cancelled), retried) == ("ValueError: no address", 200, None)
+        assert "postcode" in (await client.get(failed)).terminal_cause
 
 
 async def test_a_requeue_in_steps_finds_each_job_once() -> None:
@@ -92,14 +112,15 @@ async def test_the_result_counts_the_jobs_that_were_changed_and_refused() -> Non
         assert [job.state async for job in client.jobs()] == ["Scheduled"]
 
 
-async def test_an_action_that_applies_to_none_of_the_states_is_an_error() -> None:
+async def test_an_action_that_applies_to_none_of_the_states_is_an_error(read_model: str) -> None:
     async with Harness(app), app.client() as client:
         with pytest.raises(InvalidCommand, match="Succeeded cannot be affected by requeue"):
             await client.jobs(states=["Succeeded"]).requeue()
         with pytest.raises(InvalidCommand, match="it must be a list"):
             client.jobs(states="Succeeded")
-        with pytest.raises(InvalidQuery, match="harness cannot filter"):
-            await client.jobs(failure_group="step-1").page()
+        if read_model == "harness":
+            with pytest.raises(InvalidQuery, match="harness cannot filter"):
+                await client.jobs(failure_group="step-1").page()
         with pytest.raises(ValueError, match="Done"):
             client.jobs(states=["Done"])
 

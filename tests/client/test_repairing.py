@@ -9,6 +9,8 @@ import pytest
 from tidelog import App, InvalidCommand, Retry
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
 
+pytestmark = pytest.mark.usefixtures("read_model")
+
 app = App()
 bank = {"is_down": True}
 

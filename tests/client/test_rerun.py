@@ -10,6 +10,8 @@ from tidelog.testing import Harness
 from tidelog_events.replies import Result
 from tidelog_events.specs import JobSpec
 
+pytestmark = pytest.mark.usefixtures("read_model")
+
 app = App()
 
 

@@ -14,6 +14,8 @@ from tidelog_projections.read.jobs import JobFilter
 
 # ruff: noqa: S311  the cases are seeded
 
+pytestmark = pytest.mark.usefixtures("read_model")
+
 app = App(edition=2)
 QUEUES = ("a", "b", "c")
 down, charged, refunded, prices = set(), [], [], {}
@@ -155,6 +157,16 @@ async def test_an_undo_is_stopped_by_its_id_and_a_call_that_is_only_named_like_o
     await h.cancel(h.jobs(wire_name="transfer")[0].job_id)
     await h.advance(1)
     assert h.job(saga).state == "DeadLettered"
+
+
+async def test_a_cancel_spares_the_undo_of_a_dead_letter(h):
+    saga = await enqueue(h, order.job(1, gives_up=True))
+    await h.cancel(h.jobs(wire_name="transfer")[0].job_id)
+    await h.advance(1)
+    assert [job.wire_name for job in h.jobs(state="DeadLettered")] == ["order", "refund"]
+    assert not h.job(saga).cancel_requested
+    result = await h.client.jobs(queue="b", states=["DeadLettered"]).cancel()
+    assert (result.done, result.spared) == (0, 1)
 
 
 def test_only_the_older_changes_of_a_debounce_are_spared_and_an_id_requeues_them():

@@ -53,6 +53,7 @@ from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 
 _MAX_IDLE_POLLS = 1_000
+_MAX_CAUSE_CHARS = 200
 _DAY = 86_400.0
 
 PassTime = Callable[[Callable[[], bool], float], Awaitable[None]]
@@ -344,9 +345,18 @@ def _summary(record: JobRecord, history: Iterable[JobTransition]) -> JobSummary:
         at=record.terminal_at or started_at or record.due_time,
         max_attempts=record.retry.max_attempts,
         leased_at=leased_at,
+        terminal_cause=_short_cause(record, None if failure is None else failure.error),
         last_error=None if failure is None else failure.error,
         failure_group=None if failure is None else failure.group,
     )
+
+
+def _short_cause(record: JobRecord, last_error: str | None) -> str | None:
+    if record.terminal_at is None:
+        return None
+    if last_error is not None:
+        return last_error
+    return record.terminal_cause and record.terminal_cause[:_MAX_CAUSE_CHARS]
 
 
 def _matches(job: JobSummary, filters: JobFilter) -> bool:

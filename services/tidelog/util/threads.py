@@ -103,6 +103,11 @@ class LoopThread(Generic[T]):
         self._task = self._loop.create_task(main(), context=Context())
         threading.Thread(target=self._run_loop, name=self._name, daemon=True).start()
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop, after `start`."""
+        return self._loop
+
     def call_soon(self, call: Callable[[], object]) -> None:
         """Run a call on the loop, unless that has been closed."""
         with suppress(RuntimeError):
