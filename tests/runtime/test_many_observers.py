@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 import psycopg
 from tests.cli.running import wait_until
 
@@ -32,6 +34,25 @@ async def blocks(ctx: ObserverContext) -> None:
 @app.observer("fails", start="beginning", retry=Retry(max_attempts=1_000, delays=[0.2]))
 async def fails(ctx: ObserverContext) -> None:
     raise ValueError("by design")
+"""
+QUICK_AND_SLOW = """
+import time
+from pathlib import Path
+
+from tidelog import App, ObserverContext
+
+app = App()
+
+
+@app.observer("quick", states=["Cancelled"])
+async def quick(ctx: ObserverContext) -> None: ...
+
+
+@app.observer("slow", states=["Succeeded"], start="beginning")
+def slow(ctx: ObserverContext) -> None:
+    Path("is-busy").touch()
+    while Path("is-busy").exists():
+        time.sleep(0.01)
 """
 COUNT = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s AND datname = current_database()"
 
@@ -64,3 +85,23 @@ def test_observers_share_six_connections_despite_bad_neighbours_and_get_them_bac
         installation.enqueue("greet", "greetings/bob", {"name": "bob"})
         wait_until(lambda: have_seen("bob"))
         watchers.stop()
+
+
+def test_the_last_observer_to_stop_can_still_commit(installation):
+    (installation.folder / "watchers.py").write_text(QUICK_AND_SLOW, encoding="utf-8")
+    is_busy = installation.folder / "is-busy"
+
+    def field_of_each(name):
+        return {each["observer"]: each[name] for each in installation.json("observers")["observers"]}
+
+    with (
+        installation.start("up", "shop:app", "--no-monitor"),
+        installation.start("observe", "watchers:app", "--grace-seconds", "60") as watchers,
+    ):
+        installation.enqueue("greet", "greetings/ann", {"name": "ann"})
+        wait_until(lambda: is_busy.exists() and field_of_each("processes").get("quick"))
+        watchers.signal(signal.SIGTERM)
+        wait_until(lambda: not field_of_each("processes").get("quick"))
+        is_busy.unlink()
+        watchers.end()
+        assert field_of_each("lag_events")["slow"] == 0
