@@ -8,6 +8,7 @@ from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
 from tests.at_work import BOUND, at_work
@@ -15,6 +16,7 @@ from tests.log.memory import MemoryLog, MemoryStore
 from tests.providers.postgres import create_database, drop_database
 
 from tidelog import App, Settings
+from tidelog.log.address import open_log
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.port import Committed
 from tidelog.log.postgres.outbox import Outbox
@@ -23,6 +25,7 @@ from tidelog.roles.engine import Engine
 from tidelog.roles.projector.projector import Projector
 from tidelog.runtime.connections import open_projection
 from tidelog.runtime.observer_role import open_observers, select_observers
+from tidelog.runtime.roles import on_own_loop
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.worker_role import open_worker
 from tidelog.testing import WorkerSettings
@@ -137,14 +140,19 @@ class OneProcess:
     def engine(self):
         return at_work(Engine(self.log, self.topics))
 
-    def projector(self):
-        return at_work(Projector(self.log, self.topics, self.projection))
+    def projector(self, delay=0.0):
+        return at_work(Projector(self.log, self.topics, self.projection, delay=delay))
 
     def worker(self, **settings):
+        return _running(self._open_worker(settings))
+
+    def worker_on_own_loop(self, **settings):
+        """Its handlers may block their event loop, and the other roles continue."""
+        return _running(on_own_loop("worker", lambda: self._open_worker(settings)))
+
+    def _open_worker(self, settings):
         chosen, stop = WorkerSettings(quarantine_after=0, **settings), StopRequest()
-        return _running(
-            open_worker(self.app, chosen, stop, prune=False, metrics_enabled=False, give_up=print)
-        )
+        return open_worker(self.app, chosen, stop, prune=False, metrics_enabled=False, give_up=print)
 
     @asynccontextmanager
     async def observer(self, observer_id):
@@ -154,6 +162,24 @@ class OneProcess:
             _running(open_observers(self.app, selected)),
         ):
             yield
+
+
+class OnRealLog(OneProcess):
+    """The same roles on the log that the settings name."""
+
+    def __init__(self, log, postgres):
+        self.settings = Settings(log=log, postgres=postgres, prefix=f"test-{uuid4().hex}")
+        self.app, self.topics = App(self.settings), self.settings.topics
+
+    @asynccontextmanager
+    async def running(self, partitions=1):
+        async with (
+            await open_log(self.settings.log) as self.log,
+            await Projection.connect(self.settings.postgres, migrate=True) as self.projection,
+        ):
+            await self.log.create_topics(self.topics.specs(partitions, 1))
+            async with self.engine(), self.app.client() as self.client:
+                yield self
 
 
 @asynccontextmanager

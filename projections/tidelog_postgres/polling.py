@@ -46,13 +46,16 @@ class SharedPoll(Generic[K, V]):
         read: returns the existing values of up to 1,000 keys.
         wake: called after each poll that leaves callers waiting. Its time does not lengthen the pause.
             Without it, the poll keeps a steady pace, which suits callers that come back after each value.
+        growth: with `wake`, by which factor each pause is longer than the one before.
     """
 
     def __init__(
         self,
         read: Callable[[Collection[K]], Awaitable[Mapping[K, V]]],
         wake: Callable[[], Awaitable[None]] | None = None,
+        growth: float = _GROWTH,
     ) -> None:
+        self._growth = growth
         self._read = read
         self._wake = wake
         self._new: list[_Waiter[K, V]] = []
@@ -90,7 +93,7 @@ class SharedPoll(Generic[K, V]):
             self._fail_all(error)
 
     async def _poll(self) -> None:
-        delay = ExponentialDelay(_FIRST_DELAY if self._wake else _LAST_DELAY, _LAST_DELAY, _GROWTH)
+        delay = ExponentialDelay(_FIRST_DELAY if self._wake else _LAST_DELAY, _LAST_DELAY, self._growth)
         next_poll, pause_ends = 0.0, 0.0
         while self._new or self._waiters:
             new, self._new = self._new, []

@@ -51,6 +51,8 @@ _RETRY_SECONDS: Final = 5.0
 _HELD_SECONDS: Final = 1.0
 """How long a read that finds nothing waits for a projector to write what it has held back."""
 _HELD_POLL_SECONDS: Final = 0.003
+_OFFSET_POLL_GROWTH: Final = 1.1
+"""Handlers hold their slots while they wait for an offset, so every millisecond slows a backlog down."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,12 +84,16 @@ class Projection:
         self._names = NameLimit()
         self._live = LiveJobs()
         self._waker = Waker(postgres)
+        self._hurrier = Waker(postgres, hurries=True)
         self._reached = SharedPoll(self._find_reached, self.wake)
         self._ended = SharedPoll(self._find_ended, self.wake)
+        self._jobs = SharedPoll(self._find_jobs, self.wake)
         turn = asyncio.Lock()  # one connection serves all followers
         self._news = SharedPoll(partial(_in_turn, turn, self._find_news))
         self._offsets = SharedPoll(
-            partial(_in_turn, turn, self._find_offsets), partial(_in_turn, turn, self.wake)
+            partial(_in_turn, turn, self._find_offsets),
+            partial(_in_turn, turn, self._hurrier.wake),
+            _OFFSET_POLL_GROWTH,
         )
 
     @classmethod
@@ -167,7 +173,7 @@ class Projection:
         async with AsyncExitStack() as stack:
             if self._server is not None:
                 stack.push_async_callback(self._server.stop)
-            for part in (self._postgres, self._ended, self._reached, self._news, self._offsets):
+            for part in (self._postgres, self._jobs, self._ended, self._reached, self._news, self._offsets):
                 stack.push_async_callback(part.close)
 
     async def __aenter__(self) -> Self:
@@ -221,6 +227,10 @@ class Projection:
         if record is not None and not record.state.is_terminal:
             await self.wake()  # the caller may ask again
         return record
+
+    async def job_as_is(self, job_id: JobId) -> JobRecord | None:
+        """As `job`, but it neither wakes a projector nor waits for one. Concurrent calls share a query."""
+        return await self._jobs.wait(job_id, timeout=0)
 
     async def _find(self, query: Callable[[Connection], Awaitable[T]]) -> T:
         """Read something that another process may just have created, and that a projector may hold back."""
@@ -380,6 +390,9 @@ class Projection:
     ) -> dict[tuple[Partition, int], Literal[True]]:
         read = {partition: each.next_offset for partition, each in (await self.positions()).items()}
         return {(partition, offset): True for partition, offset in wanted if offset <= read.get(partition, 0)}
+
+    async def _find_jobs(self, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
+        return await self.read(queries.jobs, job_ids)
 
     async def _find_ended(self, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
         return await self.read(queries.ended_jobs, job_ids)

@@ -29,6 +29,8 @@ _logger: Final = logging.getLogger("tidelog_projections.postgres.wakeups")
 
 HOLDING_LOCK: Final = 0x71DE_0004
 _CHANNEL: Final = "tidelog_projectors"
+_HURRY: Final = "hurry"
+"""The payload that also ends a projector's pauses between batches. Up to 0.10.0, projectors only wake up."""
 _AWAKE_SECONDS: Final = 0.2
 """After a notification, projectors hold nothing back for this long."""
 _REPEAT_SECONDS: Final = 0.1
@@ -39,16 +41,17 @@ _RECONNECT_SECONDS: Final = 30.0
 # A standby cannot notify.
 _WAKE: Final = (
     f"SELECT NOT pg_try_advisory_xact_lock({HOLDING_LOCK}),"
-    f" CASE WHEN $1 AND NOT pg_is_in_recovery() THEN pg_notify('{_CHANNEL}', '') END"
+    f" CASE WHEN $1 AND NOT pg_is_in_recovery() THEN pg_notify('{_CHANNEL}', $2) END"
 )
 DATABASE_ID: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
 
 
 class Waker:
-    """Wakes projectors on behalf of a reader."""
+    """Wakes projectors on behalf of a reader. If it `hurries`, they do not even pause between batches."""
 
-    def __init__(self, postgres: Postgres) -> None:
+    def __init__(self, postgres: Postgres, *, hurries: bool = False) -> None:
         self._postgres = postgres
+        self._payload = _HURRY if hurries else ""
         self._next_at = -inf
 
     async def wake(self) -> None:
@@ -61,7 +64,9 @@ class Waker:
         now = time.monotonic()
         if notifies := now >= self._next_at:
             self._next_at = now + _REPEAT_SECONDS
-        return bool(await self._postgres.run(lambda connection: connection.fetchval(_WAKE, notifies)))
+        return bool(
+            await self._postgres.run(lambda connection: connection.fetchval(_WAKE, notifies, self._payload))
+        )
 
 
 class Listener:
@@ -82,8 +87,14 @@ class Listener:
         self._connection: Connection | None = None
         self._connect_at = -inf
         self._awake_until = -inf
+        self._hurried_until = -inf
         self._woken = asyncio.Event()
         self._is_holding = False
+
+    @property
+    def is_hurried(self) -> bool:
+        """Whether a reader has just asked for each batch as soon as possible."""
+        return time.monotonic() < self._hurried_until
 
     async def hold(self) -> bool:
         """Announce that events are held back. False if a reader waits or notifications do not arrive."""
@@ -134,8 +145,10 @@ class Listener:
                 return
             self._disconnect()
 
-    def _hear(self, *_: object) -> None:
+    def _hear(self, _connection: object, _pid: int, _channel: str, payload: object) -> None:
         self._awake_until = time.monotonic() + _AWAKE_SECONDS
+        if payload == _HURRY:
+            self._hurried_until = self._awake_until
         self._woken.set()
 
     def _drop(self, error: Exception) -> None:

@@ -53,6 +53,23 @@ def test_many_ids_are_cancelled_without_starting_each_other_and_rerun_in_their_o
         assert running.run(*wrong).exit_code == 2
 
 
+def test_a_cancel_of_several_ids_leaves_the_next_job_of_their_order_key_alone(running):
+    for key in ("1", "2", "3"):
+        running.enqueue("later", f"in-line/{key}", None, "--order-key", "customer")
+    assert running.run("cancel", "in-line/1", "in-line/2").stdout.startswith("2 cancelled")
+    assert "cancelled" not in running.events("in-line/3")
+
+
+def test_an_action_waits_for_a_stalled_projector_only_once(installation, monkeypatch, caplog):
+    monkeypatch.setattr("tidelog.inspection.lag.FRESH_SECONDS", 0.1)
+    installation.run("init")
+    with installation.start("engine"):
+        installation.enqueue("later", "ledger/deposit", None, *DELAYED)
+        shown = installation.run("cancel", "--queue", "ledger").output + caplog.text
+    assert "the result may be outdated" in shown
+    assert "may miss the newest jobs" not in shown
+
+
 def test_a_plain_query_prints_all_rows_with_one_line_for_each(running):
     printed = running.run("sql", "--plain", "SELECT n, E'a\\tb\\n' FROM generate_series(1, 1002) n").output
     assert printed.splitlines() == [f"{number}\ta\\tb\\n" for number in range(1, 1_003)]

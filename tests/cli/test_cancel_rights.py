@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager
-from urllib.parse import urlsplit
-from uuid import uuid4
+from contextlib import closing
 
-import psycopg
+from tests.providers.roles import reader_of
 
 from tidelog import App, Settings, Workflow
 
 
 def connect(log, postgres):
     return closing(App(Settings(log=log, postgres=postgres)).sync_client())
-
-
-@contextmanager
-def reader_of(dsn, tables):
-    role, parts = f"role_{uuid4().hex}", urlsplit(dsn)
-    with psycopg.connect(dsn, autocommit=True) as admin:
-        admin.execute(
-            f"CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT USAGE ON SCHEMA tidelog TO {role};"
-            f" SET search_path = tidelog; GRANT SELECT ON {tables} TO {role}"
-        )
-        try:
-            yield parts._replace(netloc=f"{role}:secret@{parts.netloc.rpartition('@')[2]}").geturl()
-        finally:
-            admin.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 def test_a_list_is_cancelled_without_the_right_to_read_positions(installation, postgres_dsn, caplog):

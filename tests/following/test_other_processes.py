@@ -2,41 +2,16 @@
 
 import asyncio
 from contextlib import asynccontextmanager
-from uuid import uuid4
 
 import pytest
 from tests.following.readers import Reader
-from tests.one_process import OneProcess, until
+from tests.one_process import OneProcess, OnRealLog, until
 from tests.providers.postgres_pair import running_pair
 
-from tidelog import App, Emitted, GiveUp, JobContext, Settings
-from tidelog.client import reading
-from tidelog.log.address import open_log
+from tidelog import App, Emitted, GiveUp, JobContext
+from tidelog.client import freshness
 from tidelog.log.port import LogError
 from tidelog_projections.projection import Projection
-
-
-class OnRealLog(OneProcess):
-    """The same roles on the log that the settings name."""
-
-    def __init__(self, log, postgres):
-        self.settings = Settings(log=log, postgres=postgres, prefix=f"follow-{uuid4().hex}")
-        self.app, self.topics = App(self.settings), self.settings.topics
-
-    @asynccontextmanager
-    async def running(self):
-        async with (
-            await open_log(self.settings.log) as self.log,
-            await Projection.connect(self.settings.postgres, migrate=True) as self.projection,
-        ):
-            await self.log.create_topics(self.topics.specs(1, 1))
-            async with self.engine(), self.app.client() as self.client:
-                yield self
-
-
-@pytest.fixture(params=["postgres", "kafka"])
-def log_address(request, postgres_dsn):
-    return f"kafka://{request.getfixturevalue('kafka').address}" if request.param == "kafka" else postgres_dsn
 
 
 def answerer(app):
@@ -79,7 +54,7 @@ async def wake_ups(site):
 async def test_no_reader_ends_with_a_state_that_another_process_has_replaced(
     log_address, postgres_dsn, monkeypatch, read
 ):
-    monkeypatch.setattr(reading, "FRESH_SECONDS", 3_600)
+    monkeypatch.setattr(freshness, "FRESH_SECONDS", 3_600)
     async with OnRealLog(log_address, postgres_dsn).running() as site:
         answer, first = answerer(site.app), site.client
         async with site.projector():
@@ -121,7 +96,7 @@ async def test_a_stalled_projector_or_log_delays_only_some_readers_and_only_for_
 
         async with App(site.settings).client() as second:
             await check(second)
-            monkeypatch.setattr(reading, "FRESH_SECONDS", 3_600)
+            monkeypatch.setattr(freshness, "FRESH_SECONDS", 3_600)
             assert (await second.wait(right, timeout=3_600)).state == "Succeeded"
             assert (await second.wait(wrong, timeout=0)).state == "DeadLettered"
 

@@ -111,6 +111,12 @@ async def postgres_dsn(postgres_server: str, template_dsn: str | None) -> AsyncI
     await drop_database(postgres_server, dsn)
 
 
+@pytest.fixture(params=["postgres", "kafka"])
+def log_address(request: pytest.FixtureRequest, postgres_dsn: str) -> str:
+    """Runs a test with each kind of log."""
+    return f"kafka://{request.getfixturevalue('kafka').address}" if request.param == "kafka" else postgres_dsn
+
+
 @pytest.fixture(scope="session")
 def pgbouncer(postgres_server: str) -> Iterator[str]:
     """The address of a PgBouncer in transaction mode before the server."""

@@ -13,7 +13,9 @@ from tests.providers.postgres import in_database
 
 from tidelog.inspection.lag import wait_until_fresh
 from tidelog.roles.projector import Projector
+from tidelog.util.clock import cancel_and_wait
 from tidelog_projections.projection import Projection
+from tidelog_projections.wakeups import Listener
 
 FOREVER = 10 * BOUND
 HOLDERS = """
@@ -89,6 +91,21 @@ async def test_a_reader_wakes_the_projector(projection, tables, dsn, read, monke
             case _:
                 await wait_until_fresh(log, TOPICS.transitions, reader, None)
         assert await tables.tuples("SELECT state FROM jobs") == [("Cancelled",)]
+
+
+@pytest.mark.parametrize("hurries", [False, True])
+async def test_only_a_catch_up_with_the_log_hurries_the_projector(projection, hurries, monkeypatch):
+    monkeypatch.setattr("tidelog_projections.wakeups._AWAKE_SECONDS", FOREVER)
+    listener = Listener(projection.postgres)
+    try:
+        assert await listener.hold()
+        wait = projection.wait_for_offset if hurries else projection.wait_for
+        waiting = asyncio.create_task(wait(0, 1, timeout=BOUND))
+        assert await listener.wait(BOUND)
+        assert listener.is_hurried is hurries
+        await cancel_and_wait(waiting)
+    finally:
+        await listener.close()
 
 
 async def test_a_projector_that_has_lost_its_connection_does_not_wait(projection, tables):

@@ -131,14 +131,19 @@ async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
     return None if row is None else read_record(row)
 
 
+async def jobs(connection: Connection, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
+    """Those of some jobs that exist."""
+    rows = await connection.fetch(_JOBS, list(map(storable, job_ids)))
+    return {record.job_id: record for record in map(read_record, rows)}
+
+
 async def page_with_records(
     connection: Connection, filters: JobFilter, test: PayloadTest | None, *, limit: int, after: str | None
 ) -> tuple[JobPage, dict[JobId, JobRecord]]:
     """Like `payloads.page`, with the whole record of each job, from the same snapshot."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         found = await page(connection, filters, test, limit=limit, after=after)
-        rows = await connection.fetch(_JOBS, [summary.job_id for summary in found.jobs])
-    return found, {record.job_id: record for record in map(read_record, rows)}
+        return found, await jobs(connection, [summary.job_id for summary in found.jobs])
 
 
 async def members(connection: Connection, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:

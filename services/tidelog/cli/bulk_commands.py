@@ -315,6 +315,7 @@ async def _change_all(
             print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
     async with open_client(settings, reads=True, encryption=encryption) as client:
+        client.reads = client.reads.without_log()  # a stalled projector has had its time above
         with _progress(name, done, total, limit, dry_run=options["dry_run"]) as show:
             act: Callable[..., Awaitable[BulkResult]] = getattr(client.jobs(**filters), name)
             return await act(limit=limit, on_progress=show, **options)

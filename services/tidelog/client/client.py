@@ -6,11 +6,12 @@ This module opens a client. Its methods are in `methods/`, by subject.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tidelog.client.freshness import LogCatchUp, LogEnds
 from tidelog.client.methods.following import FollowMethods
 from tidelog.client.methods.job_control import JobMethods
 from tidelog.client.methods.queue_control import QueueMethods
@@ -28,14 +29,14 @@ from tidelog.encryption import Encryption, KeyStore
 from tidelog.explain.why import Timeline, Why, ask_timeline, ask_why
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.log.topics import Topics
-from tidelog.util.clock import gather
 from tidelog.values.codec import ValueCodec
 from tidelog.values.data_keys import DataKeys
 from tidelog_events.identity import ClientId, JobId, Partition
-from tidelog_postgres.polling import SharedPoll
 
 if TYPE_CHECKING:
+    from tidelog.client.home_loop import HomeLoop
     from tidelog.settings import Settings
+    from tidelog_projections.projection import Projection
 
 
 class Client(
@@ -115,6 +116,7 @@ class Client(
         encryption: Encryption | None = None,
         key_store: KeyStore | DataKeys | None = None,
         large_values: Settings | None = None,
+        home: HomeLoop | None = None,
     ) -> AsyncIterator[Client]:
         """Open a client that connects to the log when it is first used.
 
@@ -122,9 +124,8 @@ class Client(
             exchange: its connection to the log. The client closes it.
             partitions: the number of partitions of the commands topic, or the connection that will tell it.
             projection, encryption, key_store, large_values: as for `open`.
+            home: keeps its connections, if other event loops may use the client too.
         """
-        postgres = LazyProjection(projection, exchange.written)
-        codec = ValueCodec.of(encryption, large_values, postgres.open, key_store)
 
         async def explain(job_id: JobId) -> Why:
             return await ask_why(await exchange.log(), exchange.topics, await postgres.open(), job_id)
@@ -132,22 +133,25 @@ class Client(
         async def timeline(job_id: JobId) -> Timeline | None:
             return await ask_timeline(await exchange.log(), exchange.topics, await postgres.open(), job_id)
 
-        async def ends_of(wanted: Collection[Partition]) -> dict[Partition, int]:
-            """It counts open transactions, since Kafka may show their replies before their events."""
-            log, tps = await exchange.log(), (TopicPartition(exchange.topics.transitions, p) for p in wanted)
-            ends = await gather(log.end_offset(tp, Isolation.UNCOMMITTED) for tp in tps)
-            return dict(zip(wanted, ends, strict=True))
-
-        log_ends = SharedPoll(ends_of)
+        postgres = LazyProjection(
+            projection if home is None else _at_home(projection, home), exchange.written
+        )
+        ends = LogEnds(partial(_end_of_events, exchange))
+        if home is not None:
+            for port in (exchange, postgres, ends):
+                home.bind(port)
+        codec = ValueCodec.of(encryption, large_values, postgres.open, key_store)
+        dispatcher = Dispatcher(exchange, exchange.topics.commands, partitions, codec)
+        catch_up = LogCatchUp(postgres.open, ends, exchange.topics.transitions, dispatcher.count_partitions)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(exchange.close)
-            stack.push_async_callback(log_ends.close)
+            stack.push_async_callback(ends.close)
             stack.push_async_callback(postgres.close)
             yield cls(
-                Dispatcher(exchange, exchange.topics.commands, partitions, codec),
-                Reads(postgres, log_ends=log_ends),
-                explain=explain,
-                timeline=timeline,
+                dispatcher,
+                Reads(postgres, log=catch_up),
+                explain=explain if home is None else home.bound(explain),
+                timeline=timeline if home is None else home.bound(timeline),
                 wait_in_thread=partial(wait_in_thread, asyncio.get_running_loop()),
             )
 
@@ -165,3 +169,19 @@ class Client(
     def is_closed(self) -> bool:
         """Whether it was closed, or can no longer read replies. Then open a new one."""
         return self._dispatcher.channel.is_closed
+
+
+async def _end_of_events(exchange: Exchange, partition: Partition) -> int:
+    """It counts open transactions, since Kafka may show their replies before their events."""
+    log = await exchange.log()
+    return await log.end_offset(TopicPartition(exchange.topics.transitions, partition), Isolation.UNCOMMITTED)
+
+
+def _at_home(connect: ProjectionOpener | None, home: HomeLoop) -> ProjectionOpener | None:
+    if connect is None:
+        return None
+
+    async def connect_and_bind() -> Projection:
+        return home.bind(await connect())
+
+    return connect_and_bind

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from tidelog.client.building.checking import deadline_after
 from tidelog.client.errors import ClientClosed, NoProjection, ProjectionBehind
-from tidelog.inspection.lag import FRESH_SECONDS
-from tidelog.log.port import LogError
+from tidelog.client.freshness import LogCatchUp, ReadScope, read_scope
 from tidelog.util.clock import gather
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
 from tidelog_events.record import JobRecord
@@ -21,12 +19,10 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
-    from tidelog_postgres.polling import SharedPoll
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.following import FollowerPlace, JobNews
     from tidelog_projections.read.job_traits import Trait
@@ -185,21 +181,39 @@ async def lazy_projection(postgres: str) -> AsyncIterator[LazyProjection]:
 
 
 class Reads:
-    """Hands out the read model once it shows the effects of the client's own commands.
+    """Hands out the read model once it shows what a caller may expect.
 
-    Only Postgres lags behind the engines. Any other model is always current. `seconds` is the clock of the
-    model's timeouts, and `log_ends` finds the offset after a partition's last event.
+    That is the effects of the client's own commands, and within a `ReadScope` also what the log had when the
+    scope began. Only Postgres lags behind the engines. Any other model is always current.
+
+    Args:
+        source: the read model, or the connection to it.
+        seconds: the clock of the model's timeouts.
+        log: catches up with the log. Without it, a read waits only for the client's own commands.
     """
 
     def __init__(
         self,
         source: LazyProjection | ReadModel,
         seconds: Callable[[], float] = time.monotonic,
-        log_ends: SharedPoll[Partition, int] | None = None,
+        log: LogCatchUp | None = None,
     ) -> None:
-        self._source, self.seconds, self._log_ends = source, seconds, log_ends
+        self._source = source
+        self._log = log
+        self._own_scope: ReadScope | None = None
         self._written = source.written if isinstance(source, LazyProjection) else {}
+        self.seconds = seconds
         self.lags = isinstance(source, LazyProjection)
+
+    def within(self, scope: ReadScope) -> Reads:
+        """The same reads for one attempt, even in a thread without its context variables."""
+        reads = Reads(self._source, self.seconds, self._log)
+        reads._own_scope = scope
+        return reads
+
+    def without_log(self) -> Reads:
+        """The same reads, which never catch up with the log."""
+        return Reads(self._source, self.seconds)
 
     def has_written(self, partition: Partition) -> bool:
         """Whether the engine of a partition has replied to this client. False unless the model lags."""
@@ -223,20 +237,36 @@ class Reads:
         await self._source.catch_up(partition, timeout, sequence)
         return max(0.0, deadline - time.monotonic())
 
-    async def catch_up_with_log(self, partition: Partition, timeout: float) -> bool:
+    async def catch_up_with_log(self, partition: Partition | None, timeout: float) -> bool:
         """Wait a moment for the effects of all clients' commands. Returns whether the model shows them."""
-        if self._log_ends is None or not isinstance(self._source, LazyProjection):
-            return True
-        projection = await self._source.open()
-        with suppress(TimeoutError, LogError, ProjectionRefused):  # a role may lack the rights for this
-            async with asyncio.timeout(min(timeout, FRESH_SECONDS)):
-                end = await self._log_ends.wait(partition, timeout=inf)
-                return await projection.wait_for_offset(partition, end or 0, timeout=inf)
-        return False
+        return self._log is None or await self._log.wait(partition, time.monotonic(), timeout, self._scope)
+
+    async def catch_up_with_scope(self, partition: Partition | None, timeout: float) -> None:
+        """In a handler or an observer, wait a moment for what the log had when that began."""
+        scope = self._scope
+        if self._log is not None and scope is not None:
+            await self._log.wait(partition, scope.since, timeout, scope)
 
     async def current(
         self, partition: Partition | None, timeout: float, sequence: Sequence = NO_SEQUENCE
     ) -> ReadModel:
-        """The read model after `catch_up`."""
-        await self.catch_up(partition, timeout, sequence)
+        """The read model after `catch_up` and `catch_up_with_scope`."""
+        await self.catch_up_with_scope(partition, await self.catch_up(partition, timeout, sequence))
         return await self.model()
+
+    async def job(self, partition: Partition, job_id: JobId, timeout: float) -> JobRecord | None:
+        """A job of the `current` model."""
+        left = await self.catch_up(partition, timeout)
+        scope = self._scope
+        if self._log is None or scope is None:
+            return await (await self.model()).job(job_id)
+        return await self._log.job(partition, job_id, left, scope)
+
+    @property
+    def _scope(self) -> ReadScope | None:
+        """A client and a task may each outlive their attempt, so the later of their scopes counts."""
+        own = self._own_scope
+        running = read_scope.get()
+        if own is None or running is None:
+            return own or running
+        return own if own.since > running.since else running

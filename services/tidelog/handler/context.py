@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
     from tidelog.client.building.newjob import CallOptions, FollowUpOptions
     from tidelog.client.client import Client
+    from tidelog.client.freshness import ReadScope
     from tidelog.client.sync import SyncClient
     from tidelog.handler.durable.step_port import StepModel
     from tidelog.handler.emitting import Emitter
@@ -180,7 +181,9 @@ class JobContext(Generic[StateT_co]):
         redact: Redact = DEFAULT_REDACTOR,
         now: Callable[[], Instant] = wall_clock,
         enqueue_hooks: Sequence[EnqueueHook] = (),
+        read_scope: ReadScope | None = None,
     ) -> None:
+        self._read_scope = read_scope
         self._enqueue_hooks = enqueue_hooks
         self._client = client
         self._missing_key: ValueUnreadable | StoreUnavailable | None = None
@@ -204,9 +207,10 @@ class JobContext(Generic[StateT_co]):
     def client(self) -> Client:
         """Enqueues, controls and reads jobs. The jobs of a worker process share its connections.
 
+        Its reads show all that had happened when the attempt began, such as the failure of a parent.
         Reading a value that cannot be decrypted raises, as for `dependency_output`. You get no envelopes.
         """
-        return guarded_client(self._client, self._refuse_value, self._warn_of_wait)
+        return guarded_client(self._client, self._refuse_value, self._warn_of_wait, self._read_scope)
 
     def _warn_of_wait(self) -> None:
         self._steps.warn_once(

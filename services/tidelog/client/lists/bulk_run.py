@@ -76,6 +76,8 @@ class BulkRun:
                 "after", "a reschedule moves jobs within the list, so after needs the snapshot of a dry run"
             )
         try:
+            if self.after is None and known is None:  # otherwise an earlier call has selected the jobs
+                await self._catch_up_with_log()
             if self.action is CANCEL and not self.dry_run and TERMINAL_STATES.isdisjoint(self.filters.states):
                 await self._cancel(known)
             else:
@@ -85,6 +87,15 @@ class BulkRun:
                 error.add_note(f"The {name} of {plural(self._total.done, 'other job')} is done.")
             raise
         return self._total
+
+    async def _catch_up_with_log(self) -> None:
+        access = self.access
+        if not await access.reads.catch_up_with_log(access.partition, access.timeout):
+            _logger.warning(
+                "This %s may miss the newest jobs, because Postgres could not catch up with the log. Run "
+                "`tidelog doctor`, and repeat it when Postgres is current.",
+                self.action.name,
+            )
 
     def _report(self, total: BulkResult) -> None:
         self._total = total

@@ -34,8 +34,8 @@ class ListAccess:
         self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
     ) -> JobPage:
         """Only the first page waits for the effects of the client's commands."""
-        if after is None:
-            await self.catch_up()
+        left = self.timeout if after is not None else await self.reads.catch_up(self.partition, self.timeout)
+        await self.reads.catch_up_with_scope(self.partition, left)
         page = await (await self.reads.model()).page(filters, test, limit=limit, after=after)
         return JobPage(list(map(plain, page.jobs)), page.after)
 

@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
-from typing import Any, TypeAlias, TypeVar
+from functools import cache
+from typing import Any, TypeAlias, TypeVar, cast
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.freshness import ReadScope
 from tidelog.client.lists.list_access import ListAccess
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
@@ -135,12 +137,22 @@ def access_to_jobs(client: ClientBase, timeout: float) -> ListAccess:
     return ListAccess(client._dispatcher, client.reads, None, timeout)  # noqa: SLF001
 
 
-def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] | None = None) -> ClientT:
-    """A view of a client whose reads are guarded, even in a thread without the context of an attempt."""
-    view = object.__new__(type(client))
+def guarded_client(
+    client: ClientT, refuse: Refuse, on_wait: Callable[[], None] | None = None, scope: ReadScope | None = None
+) -> ClientT:
+    """A view of a client whose reads are guarded and fresh, even in a thread without an attempt's context."""
+    cls: type = type(client)
+    view = object.__new__(type(client) if scope is None else cast("type[ClientT]", _with_own_reads(cls)))
     view.__dict__ = client.__dict__  # only the slots are its own, so a test's patch of one applies to both
     view._refuse, view._on_wait = refuse, on_wait
+    view.reads = client.reads if scope is None else client.reads.within(scope)
     return view
+
+
+@cache
+def _with_own_reads(cls: type) -> type:
+    """A subclass that keeps `reads` in a slot, and so does not share it."""
+    return type(cls.__name__, (cls,), {"__slots__": ("reads",), "__module__": cls.__module__})
 
 
 def enqueueing_within(view: ClientT, around: Callable[[], Any]) -> ClientT:

@@ -30,14 +30,15 @@ class ReadMethods(ClientBase):
         """Read a job from Postgres. None if it does not exist.
 
         The result includes the effects of this client's earlier commands that got a reply. `send` and
-        `send_many` get none, so their jobs may still be missing; `wait` waits for them.
+        `send_many` get none, so their jobs may still be missing; `wait` waits for them. In a handler or an
+        observer, the result also includes all that had happened when the attempt or the delivery began.
 
         Raises:
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds.
         """
         timeout = in_seconds(timeout)
         known, deadline = check_job_id(job_id), deadline_after(timeout)
-        record = await (await self.reads.current(self._partition_of(known), timeout)).job(known)
+        record = await self.reads.job(self._partition_of(known), known, timeout)
         return None if record is None else await self._readable(record, deadline)
 
     async def steps(
@@ -45,7 +46,7 @@ class ReadMethods(ClientBase):
     ) -> list[JobStep]:
         """Read the steps, waits and calls of a job, as `get` reads a job, in the order of recording.
 
-        In an observer, pass the `sequence` of the job's event, so that Postgres has caught up with it.
+        With the `sequence` of an event of the job, it first waits until Postgres has that event.
         """
         timeout = in_seconds(timeout)
         known, deadline = check_job_id(job_id), deadline_after(timeout)

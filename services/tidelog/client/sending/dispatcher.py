@@ -82,10 +82,14 @@ class Dispatcher:
         self._topic = topic
         self._partitions = partitions
 
+    def count_partitions(self) -> int:
+        """The number of partitions."""
+        count = self._partitions
+        return count if isinstance(count, int) else count.partitions
+
     def partition(self, queue: QueueName) -> Partition:
         """The partition that owns a queue."""
-        count = self._partitions
-        return partition_of(queue, count if isinstance(count, int) else count.partitions)
+        return partition_of(queue, self.count_partitions())
 
     async def execute(self, command: Command, what: str, timeout: float, *, repeat: bool = False) -> Reply:
         """Send a command and return its reply, whatever the result. Raises `ReplyTimeout`.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from tidelog.client.freshness import ReadScope
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
 from tidelog.log.topics import Topics, letters_partition
@@ -73,12 +75,15 @@ class Deliveries:
         stop: asyncio.Event,
         *,
         find_job: FindJob,
+        read_at: float | None = None,
         redrives: int = 0,
         on_failure: Callable[[str], None] = lambda _: None,
     ) -> bool:
         """Call the handler until it returns or has used up its tries. A stop does not interrupt a try.
 
         Args:
+            read_at: when the event was read, by the monotonic clock. The reads of the first try show what the
+                log had then, so that events which were read together share a catch-up.
             redrives: how often the event is redriven, this time included.
             on_failure: gets a description of each failed try but the last.
         """
@@ -98,7 +103,8 @@ class Deliveries:
                 find_job=decrypting(find_job, self.codec, definition.observer_id),
                 loop=loop,
             )
-            failure = await self.handlers.run(context)
+            since = read_at if tries == 1 and read_at is not None else time.monotonic()
+            failure = await self.handlers.run(context, ReadScope(since))
             if failure is None:
                 self.counters.delivered += 1
                 return True

@@ -16,6 +16,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from tidelog.client.freshness import ReadScope, read_scope
 from tidelog.handler.failure import FailureText, failure_text
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
@@ -68,11 +69,11 @@ class Handlers:
         self._loop: _HandlerTasks | None = None
         self._hanging: set[Outcome] = set()
 
-    async def run(self, context: ObserverContext) -> FailureText | None:
+    async def run(self, context: ObserverContext, scope: ReadScope | None = None) -> FailureText | None:
         """Call the handler once. Returns the failure, or None if it returned.
 
         After the timeout, an async handler is cancelled. If it still does not end, it is abandoned, and so is
-        a plain function. The same happens if this call is cancelled.
+        a plain function. The same happens if this call is cancelled. `scope` applies to the handler's reads.
         """
         await self._wait_for_hanging()
         outcome: Outcome = Future()
@@ -83,9 +84,9 @@ class Handlers:
             self._loop = self._loop or _HandlerTasks(self._definition, self._shared.loop)
         if self._definition.is_async:
             loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition)
-            loop.call(outcome, context)
+            loop.call(outcome, context, scope)
         else:
-            self._threads.submit(lambda: outcome.set_result(_call(self._definition, context)))
+            self._threads.submit(lambda: outcome.set_result(_call(self._definition, context, scope)))
         ended = asyncio.wrap_future(outcome)
         try:
             await asyncio.wait([ended], timeout=self._definition.timeout)
@@ -139,8 +140,8 @@ class _HandlerTasks:
         self._definition, self._loop = definition, loop
         self._tasks: dict[Outcome, asyncio.Task[FailureText | None]] = {}
 
-    def call(self, outcome: Outcome, context: ObserverContext) -> None:
-        self._soon(lambda: self._call(outcome, context))
+    def call(self, outcome: Outcome, context: ObserverContext, scope: ReadScope | None) -> None:
+        self._soon(lambda: self._call(outcome, context, scope))
 
     def cancel_call(self, outcome: Outcome) -> None:
         self._soon(lambda: outcome in self._tasks and self._tasks[outcome].cancel())
@@ -152,8 +153,8 @@ class _HandlerTasks:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(call)
 
-    def _call(self, outcome: Outcome, context: ObserverContext) -> None:
-        task = self._loop.create_task(_await(self._definition, context), context=Context())
+    def _call(self, outcome: Outcome, context: ObserverContext, scope: ReadScope | None) -> None:
+        task = self._loop.create_task(_await(self._definition, context, scope), context=Context())
         self._tasks[outcome] = task
         task.add_done_callback(lambda _: self._end(outcome))
 
@@ -201,7 +202,10 @@ class _HandlerLoop(LoopThread[object], _HandlerTasks):
                 )
 
 
-async def _await(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
+async def _await(
+    definition: ObserverDefinition, context: ObserverContext, scope: ReadScope | None
+) -> FailureText | None:
+    read_scope.set(scope)
     try:
         await definition.call(context)
     except DeliveryRefused as error:
@@ -212,7 +216,10 @@ async def _await(definition: ObserverDefinition, context: ObserverContext) -> Fa
     return None
 
 
-def _call(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
+def _call(
+    definition: ObserverDefinition, context: ObserverContext, scope: ReadScope | None
+) -> FailureText | None:
+    read_scope.set(scope)
     try:
         definition.call_in_thread(context)
     except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try

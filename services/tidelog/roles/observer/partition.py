@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
 from typing import Final, NamedTuple
 
@@ -58,6 +59,7 @@ class PartitionConsumer:
         self._filter = deliveries.definition.filter
         self._jobs = PartitionJobs(deliveries.log, deliveries.topics, partition)
         self._waiting: deque[Record] = deque()
+        self._read_at: deque[float] = deque()  # for each waiting record
         self._waiting_bytes = 0
         self._arrived = asyncio.Event()
         self._stop = asyncio.Event()
@@ -90,6 +92,7 @@ class PartitionConsumer:
     def put(self, records: list[Record], read_to: int) -> None:
         """Add the next records. `read_to` is the reader's position after them."""
         self._waiting.extend(records)
+        self._read_at.extend([time.monotonic()] * len(records))
         self._waiting_bytes += sum(len(record.value or b"") for record in records)
         self.read_to = read_to
         if not self._waiting:
@@ -139,6 +142,7 @@ class PartitionConsumer:
             if not await self._resolve(record):
                 return
             self._waiting.popleft()
+            self._read_at.popleft()
             self._waiting_bytes -= len(record.value or b"")
             self.progress = DeliveryPosition(record.offset + 1 if self._waiting else self.read_to)
             count += 1
@@ -165,6 +169,7 @@ class PartitionConsumer:
             record,
             self._stop,
             find_job=lambda: self._jobs.find(event, record.offset),
+            read_at=self._read_at[0],
             on_failure=self._note_failure,
         )
 

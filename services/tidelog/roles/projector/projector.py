@@ -51,7 +51,8 @@ BATCH_RECORDS: Final = 5_000
 _SMALL_BATCH: Final = 500
 """After fewer records, the projector pauses for as long as it took to write them, so that more can come.
 
-A batch takes 3 ms of CPU time, however small it is.
+A batch takes 3 ms of CPU time, however small it is. The projector does not pause while a reader catches up
+with the log. That reader may be a handler, and the next events then come only after it.
 """
 _PAUSE_SECONDS: Final = 0.25
 _WRITE_SECONDS: Final = 10.0
@@ -240,7 +241,8 @@ class Projector:
                         complete[partition] = self._positions[partition].last_event_at or now
                     if complete.keys() == assigned:
                         self.complete_until = min(complete.values())
-                rest = min(time.monotonic() - began, _PAUSE_SECONDS) if 0 < len(records) < _SMALL_BATCH else 0
+                may_rest = 0 < len(records) < _SMALL_BATCH and not listener.is_hurried
+                rest = min(time.monotonic() - began, _PAUSE_SECONDS) if may_rest else 0
                 await member.changed(timeout=rest)
             if reader is not None and member.assignment == assigned:
                 await self._finish(reader, assigned)

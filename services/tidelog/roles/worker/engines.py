@@ -80,6 +80,7 @@ class Engines:
         self._client = client
         self._worker_id = worker_id
         self._clocks: dict[QueueName, _QueueClock] = defaultdict(_QueueClock)
+        self._granted_at: dict[QueueName, float] = {}
         self._has_warned = False
         self._offered: set[tuple[QueueName, EngineFeature]] = set()
 
@@ -87,8 +88,13 @@ class Engines:
         """Tells the time of a queue's partition."""
         return self._clocks[queue].now
 
+    def granted_at(self, queue: QueueName) -> float:
+        """When the latest grant of a queue arrived, by the monotonic clock. The log had its lease by then."""
+        return self._granted_at.get(queue) or time.monotonic()
+
     def note_grant(self, queue: QueueName, at: int, sent_at: float, received_at: float) -> None:
         """The partition's time was `at` between these two readings of the monotonic clock."""
+        self._granted_at[queue] = received_at
         (clock := self._clocks[queue]).narrow(at - received_at * SECOND, at - sent_at * SECOND)
         host, engine = wall_clock(), clock.now()
         is_wrong = abs(skew := host - engine) > MAX_CLOCK_DIFFERENCE

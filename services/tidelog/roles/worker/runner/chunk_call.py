@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, cast
 
 from tidelog.client.building.ids import handler_clock
+from tidelog.client.freshness import read_scope
 from tidelog.handler.chunks import is_sequence
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.waits import wait_in
@@ -134,6 +135,8 @@ class ChunkCall:
         definition, name = first.definition, first.definition.signature.parameters[0].name
         first_of_chunk.set(first.context)
         handler_clock.set(first.context._now)  # noqa: SLF001
+        scopes = filter(None, (member.run.context._read_scope for member in members))  # noqa: SLF001
+        read_scope.set(max(scopes, key=lambda scope: scope.since, default=None))
         for member in members:
             context: Any = member.run.context
             context._variables = member.variables  # noqa: SLF001

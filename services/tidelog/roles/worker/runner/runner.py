@@ -21,6 +21,7 @@ from tidelog.client.building.ids import handler_clock
 from tidelog.client.building.newjob import new_follow_up
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout
+from tidelog.client.freshness import ReadScope, read_scope
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import NewFollowUp, running_job
 from tidelog.handler.definitions import AnyJobDefinition, JobDefinition
@@ -225,6 +226,7 @@ class Runner:
             enqueue_hooks=self._registry.enqueue_hooks,
             redact=self._registry.redact,
             now=self._clock_of(grant.queue),
+            read_scope=None if self.engines is None else ReadScope(self.engines.granted_at(grant.queue)),
         )
         redact, now = self._registry.redact, self._executor.now
         log = EncryptedAttemptLog(redact, now, codec) if codec and is_encrypted else AttemptLog(redact, now)
@@ -568,6 +570,7 @@ def _enter(run: HandlerRun) -> None:
     run.log.capture()
     running_job.set(run.context)
     handler_clock.set(run.context._now)  # noqa: SLF001
+    read_scope.set(run.context._read_scope)  # noqa: SLF001
     attempt_refusal.set(run.context._refuse_value)  # noqa: SLF001
 
 

@@ -1,0 +1,157 @@
+"""Handlers that read other jobs, beside an earlier commit: `python -m bench.reads COMMIT`.
+
+A worker of each version works off the same backlogs in turn. They share the engine and the projector, which
+has its default delay. For the last backlog, the projector is stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from itertools import count
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Annotated, NamedTuple
+
+import typer
+from tests.releases.checkout import extract
+
+from bench.installation import (
+    EMBEDDED,
+    Installation,
+    RunningProjector,
+    RunningRole,
+    addresses,
+    installed,
+    running,
+)
+from bench.jobs import QUEUE
+from tidelog import App, JobContext, NewJob
+from tidelog_events.identity import QueueName, partition_of
+
+_PACKAGES = ("services", "events", "projections")
+_WARM_UP_JOBS = 200
+
+app = App()
+
+
+@app.job("read", queue=QUEUE)
+async def read(ctx: JobContext, job_id: str | None) -> None:
+    """Read a job, if there is one."""
+    if job_id is not None and await ctx.client.get(job_id) is None:
+        raise LookupError(job_id)
+
+
+class _Backlog(NamedTuple):
+    title: str
+    job_id: str | None
+    is_stalled: bool = False
+
+
+class _Drain(NamedTuple):
+    rate: float
+    worker_seconds: float
+    projector_seconds: float
+
+
+async def _backlogs(site: Installation) -> list[_Backlog]:
+    """Enqueue the jobs that the handlers read. The worker's first run completes one of them."""
+    partitions = await site.log.partitions(site.topics.commands)
+    queues = (QueueName(f"other-{number}") for number in count())
+    other = next(each for each in queues if partition_of(each, partitions) != partition_of(QUEUE, partitions))
+    succeeded = await site.client.enqueue(read.job(None))
+    far = await site.client.enqueue(read.job(None), queue=other)
+    near = await site.client.enqueue(read.job(None), delay=86_400)
+    failed = await site.client.enqueue(read.job(None), delay=86_400)
+    await site.client.cancel(failed)
+    return [
+        _Backlog("no read", None),
+        _Backlog("a job that has succeeded", succeeded),
+        _Backlog("a waiting job in a quiet partition", far),
+        _Backlog("a cancelled job in the backlog's partition", failed),
+        _Backlog("a waiting job in the backlog's partition", near),
+        _Backlog("the same, while the projector is stalled", near, is_stalled=True),
+    ]
+
+
+@contextmanager
+def _stopped(role: RunningRole) -> Iterator[None]:
+    os.kill(role.pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(role.pid, signal.SIGCONT)
+
+
+async def _drain(
+    site: Installation, worker: RunningRole, projector: RunningProjector, backlog: _Backlog, jobs: int
+) -> _Drain:
+    """In a stall, the time begins with the first success, since the worker must first learn of the stall."""
+    await site.client.pause_queue(QUEUE)
+    new = [NewJob("read", {"job_id": backlog.job_id}, queue=QUEUE) for _ in range(jobs)]
+    await site.client.enqueue_many(new, timeout=300)
+    await projector.reach(await site.end_offset(site.topics.transitions))
+    watch = await site.watch()
+    worker_used, projector_used = worker.cpu_seconds, projector.role.cpu_seconds
+    with _stopped(projector.role) if backlog.is_stalled else nullcontext():
+        await site.client.resume_queue(QUEUE)
+        left = jobs - len(await watch.succeeded(1, worker)) if backlog.is_stalled else jobs
+        began = time.perf_counter()
+        await watch.succeeded(left, site.engine, worker)
+        rate = left / (time.perf_counter() - began)
+    await projector.reach(watch.offset)
+    await watch.close()
+    return _Drain(rate, worker.cpu_seconds - worker_used, projector.role.cpu_seconds - projector_used)
+
+
+async def _measure(address: str, earlier: Path, jobs: int, rounds: int, options: list[str]) -> None:
+    paths = {"before": os.pathsep.join(str(earlier / name) for name in _PACKAGES), "after": ""}
+    drains: dict[tuple[_Backlog, str], list[_Drain]] = defaultdict(list)
+    async with installed(address) as site, site.projector() as projector:
+        backlogs = await _backlogs(site)
+        arguments = ["worker", "bench.reads:app", *options]
+        for number in range(rounds):
+            for version in sorted(paths, reverse=number % 2 == 0):
+                async with running(
+                    arguments, site.address, site.topics, site.folder, PYTHONPATH=paths[version]
+                ) as worker:
+                    await _drain(site, worker, projector, backlogs[-2], _WARM_UP_JOBS)
+                    for backlog in backlogs:
+                        drains[backlog, version].append(await _drain(site, worker, projector, backlog, jobs))
+    for backlog in backlogs:
+        before, after = drains[backlog, "before"], drains[backlog, "after"]
+        pairs = list(zip(before, after, strict=True))
+        rates = [new.rate / old.rate for old, new in pairs]
+        worker_cpu = median(new.worker_seconds / old.worker_seconds for old, new in pairs)
+        projector_cpu = median(new.projector_seconds / old.projector_seconds for old, new in pairs)
+        typer.echo(
+            f"{backlog.title}: {median(rates):.2f} times the jobs a second ({min(rates):.2f} to "
+            f"{max(rates):.2f}; now {median(each.rate for each in after):,.0f}), {worker_cpu:.2f} times the "
+            f"worker's CPU time, {projector_cpu:.2f} times the projector's"
+        )
+
+
+def main(
+    commit: Annotated[str, typer.Argument(help="The commit of the earlier worker.")],
+    log: Annotated[str, typer.Option(help="`embedded`, `kafka`, or the address of a log.")] = EMBEDDED,
+    jobs: Annotated[int, typer.Option(min=1_000, help="How many jobs each backlog has.")] = 3_000,
+    rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 5,
+    concurrency: Annotated[int, typer.Option(min=1, help="The slots of the worker.")] = 10,
+    prefetch: Annotated[int, typer.Option(min=0, help="The `--prefetch` of the worker.")] = 0,
+) -> None:
+    """Measure what it costs a backlog that its handlers' reads catch up with the log."""
+    options = ["--concurrency", str(concurrency), "--prefetch", str(prefetch)]
+    with TemporaryDirectory(prefix="tidelog-bench-") as folder, addresses([log]) as [address]:
+        earlier = Path(folder, "source")
+        extract(commit, earlier)
+        asyncio.run(_measure(address, earlier, jobs, rounds, options))
+
+
+if __name__ == "__main__":
+    typer.run(main)
