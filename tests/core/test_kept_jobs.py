@@ -19,7 +19,7 @@ from tidelog_events.parsing import parse_command
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 DAY = 86_400 * SECOND
-RETENTION = Retention(keeps_for_repair=True)
+RETENTION = Retention(repair_setting=True)
 
 
 def play(partition, *commands):

@@ -59,7 +59,7 @@ class Node(StoredPartition):
     """A partition, the commands that were sent to it, and a checker of its log."""
 
     def __init__(self, partition: int, maybe_needed: set[JobId], repairs: RepairChecker | None) -> None:
-        retention = replace(RETENTION, keeps_for_repair=repairs is not None)
+        retention = replace(RETENTION, repair_setting=repairs is not None)
         super().__init__(partition, PARTITIONS, retention)
         self.log = LogChecker(retention, self.state.partition, PARTITIONS, maybe_needed, repairs=repairs)
         self.commands: list[dict[str, Json]] = []

@@ -73,7 +73,6 @@ from tidelog.util.shell import expand_home
 from tidelog_events.instants import from_seconds
 from tidelog_projections.tables.history import History
 
-_REMEMBER: Final = 90 * DAY
 _JWT_FIELDS: Final = ("monitor_jwt_keys", "monitor_jwt_issuer", "monitor_jwt_audience")
 _TLS_FILES: Final = ("kafka_ca_file", "kafka_certificate_file", "kafka_key_file")
 _PASSWORD_FIELDS: Final = ("kafka_sasl_username", "kafka_sasl_password")
@@ -195,7 +194,7 @@ class Settings(BaseSettings):
     retention_quarantined: Duration = 14 * DAY
     keep_for_repair: Switch | None = None
     log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
-    remember: Duration = _REMEMBER
+    remember: Duration = 90 * DAY
     store: AbsolutePath = ".tidelog/store"
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
@@ -296,15 +295,13 @@ class Settings(BaseSettings):
     @property
     def retention(self) -> Retention:
         """How long ended jobs are kept, for the engine."""
-        # A kept job keeps its key taken, which would break a program that uses its keys again soon.
-        reuses_keys = self.remember < min(self.retention_dead_lettered, _REMEMBER)
         return Retention(
             succeeded=from_seconds(self.retention_succeeded),
             cancelled=from_seconds(self.retention_cancelled),
             dead_lettered=from_seconds(self.retention_dead_lettered),
             quarantined=from_seconds(self.retention_quarantined),
             remember=from_seconds(self.remember),
-            keeps_for_repair=not reuses_keys if self.keep_for_repair is None else self.keep_for_repair,
+            repair_setting=self.keep_for_repair,
         )
 
     @model_validator(mode="wrap")

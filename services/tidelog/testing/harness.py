@@ -495,4 +495,4 @@ def _default_retention(app: App) -> Retention:
         remember = (known_settings(app) or _RememberOnly()).remember
     except ValidationError:
         remember = Settings().remember  # raises the error that names the variable
-    return Settings.model_construct(remember=remember).retention
+    return Retention(remember=from_seconds(remember))

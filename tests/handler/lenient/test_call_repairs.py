@@ -392,6 +392,8 @@ async def test_children_whose_steps_were_purged_start_again_only_after_a_second_
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
         await h.advance(2 * 86_400)
+        for child in h.jobs(wire_name="trip"):
+            await h.purge(child.job_id)
         await repaired(h, shop, JOB)
         assert ("has done work, and was purged" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
         await repaired(h, shop, JOB)

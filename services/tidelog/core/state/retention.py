@@ -21,6 +21,8 @@ from tidelog_events.workflow_record import JOIN_WIRE_NAME
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
 """Archived jobs are purged in groups, so a purge may be late by one thousandth of the retention time."""
+_LONG_MEMORY: Final = 90 * _DAY
+"""The default of `TIDELOG_REMEMBER`, which is never a sign that keys are used again."""
 _QUESTIONS: Final = 14
 """How often a job asks a keeper that has no end yet, within the retention time of a dead letter."""
 _JOIN_LEVELS: Final = 3
@@ -33,7 +35,7 @@ class Retention:
 
     Attributes:
         remember: how long its id stays taken after that.
-        keeps_for_repair: whether failures, batches and joins keep the jobs that they need (docs/adr/0021).
+        repair_setting: what an operator has chosen for `keeps_for_repair`, if anything.
     """
 
     succeeded: Micros = Micros(_DAY)
@@ -41,7 +43,17 @@ class Retention:
     dead_lettered: Micros = Micros(14 * _DAY)
     quarantined: Micros = Micros(14 * _DAY)
     remember: Micros = Micros(0)
-    keeps_for_repair: bool = False
+    repair_setting: bool | None = None
+
+    @property
+    def keeps_for_repair(self) -> bool:
+        """Whether failures, batches and joins keep the jobs that they need (docs/adr/0021).
+
+        A kept job keeps its key taken, which would break a program that uses its keys again soon.
+        """
+        if self.repair_setting is not None:
+            return self.repair_setting
+        return self.remember >= self.dead_lettered or self.remember >= _LONG_MEMORY
 
     def of(self, state: JobState) -> Micros:
         """The retention time of a terminal state."""
@@ -132,9 +144,9 @@ class RetainedJobs:
 
     def _behind_joins(self, parents: list[AnyJob]) -> list[AnyJob]:
         found: list[AnyJob] = []
-        for _ in range(_JOIN_LEVELS if self._retention.keeps_for_repair else 0):
+        for _ in range(_JOIN_LEVELS):
             joins = [parent for parent in parents if parent.wire_name == JOIN_WIRE_NAME]
-            if not joins:
+            if not joins or not self._retention.keeps_for_repair:
                 break
             parents = [parent for join in joins for parent in self._jobs.local_parents(join)]
             found += parents
@@ -200,7 +212,9 @@ class RetainedJobs:
 
     def keeper_of(self, job: Job) -> Keeper | None:
         """The keeper that has a say in the purge of a job, or None."""
-        return job.kept_for if self._retention.keeps_for_repair and not job.purge_requested else None
+        if job.kept_for is None or job.purge_requested or not self._retention.keeps_for_repair:
+            return None
+        return job.kept_for
 
     def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
         """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed."""
@@ -217,7 +231,7 @@ class RetainedJobs:
 
     def _kept_until(self, job: Job, now: Instant) -> Instant | None:
         """When the time of a job's keeper is over. None if it has no keeper, or that time is over now."""
-        if job.kept_for is None or (keeper := self.keeper_of(job)) is None:
+        if (keeper := self.keeper_of(job)) is None:
             return None
         end = self._retention.end_of(keeper)
         return end if end > now else None
