@@ -288,6 +288,14 @@ class Projection:
         """
         return await self.read(queries.members, batch, after=after)
 
+    async def count_members(self, batch: JobRecord) -> int:
+        """How many members of a batch have not been purged."""
+        return await self.read(queries.count_members, batch)
+
+    async def depends_on(self, job_id: JobId, parent_id: JobId) -> bool:
+        """Whether a job names another one as a parent, directly or not. False if the role may not look."""
+        return await self.read(queries.depends_on, job_id, parent_id)
+
     async def workers(self) -> list[WorkerRow]:
         """All known workers, most recently seen first."""
         return await self._postgres.run(workers.workers)

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from tests.cli.running import SECONDS, wait_until
 
-from tidelog import App, Workflow
+from tidelog import App, Retry, Workflow
 
 APP = """\
 from pathlib import Path
@@ -96,3 +96,25 @@ def test_a_workflow_a_batch_and_a_debounce_are_repaired_after_a_takeover(site, c
             engine.stop()
         with site.having(retention_dead_lettered="1s").start("engine"):
             wait_until(lambda: not list(client.jobs()))
+
+
+def test_what_was_purged_by_hand_is_loud(site, client):
+    site = site.having(retention_succeeded="1d")
+    with site.start("up", "sums:app", "--no-monitor", "--queues", ",".join(QUEUES)) as up:
+        up.expect("Tidelog is up")
+        once = {"retry": Retry(1), "queue": "a"}
+        parent = client.enqueue("add", {}, queue="b", timeout=SECONDS)
+        reader = client.enqueue("add", FRAGILE | {"parents": [parent]}, parents=[parent], **once)
+        with client.batch("add", FRAGILE, **once) as batch:
+            members = [batch.enqueue("add", {}, queue="a") for _ in range(3)]
+        for job_id in (reader, batch.job_id):
+            assert client.wait(job_id, SECONDS).state == "DeadLettered"
+        for job_id in (parent, members[1]):
+            client.purge(job_id)
+        wait_until(lambda: client.get(parent) is None)
+        (site.folder / "repaired").touch()
+        for job_id in (reader, batch.job_id):
+            client.requeue(job_id)
+        assert f"The parent {parent} was purged" in client.wait(reader, SECONDS).terminal_cause
+        assert "has only 2 of its 3 members" in client.wait(batch.job_id, SECONDS).terminal_cause
+        assert [member.job_id for member in client.members(batch.job_id)] == members[::2]

@@ -12,12 +12,14 @@ from tidelog import (
     Duplicate,
     GiveUp,
     JobContext,
+    JobPurged,
     NotRevivable,
     Repair,
     Retry,
     Settings,
     Signal,
     StrictContext,
+    WaitTimeout,
     Workflow,
 )
 from tidelog.roles.worker.settings import WorkerSettings
@@ -30,6 +32,7 @@ WORKER = WorkerSettings(queues=("a", "b", "f"))
 
 app = App(edition=2)
 broken: set[str] = set()
+paid: list[str] = []
 
 
 @app.job("work", queue="a", retry=Retry(1))
@@ -53,9 +56,32 @@ async def chain(ctx: StrictContext, queues: list[str], timeout: float | None = N
     await ctx.sleep("forever", 999 * DAY)
 
 
+@app.job("payout", queue="a", retry=Retry(1))
+async def payout(ctx: JobContext) -> None:
+    async for member in ctx.members():
+        paid.append(member.job_id)  # noqa: PERF401  each wage is paid at once
+
+
+@app.job("payout-in-a-thread", queue="a", retry=Retry(1))
+def payout_in_a_thread(ctx: JobContext) -> None:
+    paid.extend(member.job_id for member in ctx.members_blocking())
+
+
+@app.job("read", queue="a", retry=Retry(1))
+async def read(ctx: JobContext, job_id: str) -> object:
+    if ctx.job_id in broken:
+        raise GiveUp("the service is down")
+    try:
+        return await ctx.dependency_output(job_id)
+    except WaitTimeout as error:
+        copied = pickle.loads(pickle.dumps(error)) if isinstance(error, JobPurged) else error  # noqa: S301
+        return [isinstance(error, JobPurged), error.job_id, error.record, str(copied)]
+
+
 @pytest.fixture(autouse=True)
 def _all_works():
     broken.clear()
+    paid.clear()
 
 
 def harness(**options):
@@ -340,6 +366,68 @@ async def test_a_cancelled_workflow_lets_its_parents_go(h, other, count):
 
 
 # What is gone is loud
+
+
+async def repair_batch(h, job, members, purged):
+    """The batch is cancelled because of its first member, and revived after some others were purged."""
+    broken.add("a/0")
+    async with h.batch(job, key="batch") as batch:
+        for number in range(members):
+            await batch.enqueue(work.job(), key=f"{number}")
+    await h.run_due()
+    for job_id in purged:
+        await h.purge(job_id)
+    broken.clear()
+    await h.requeue("a/0")
+    await h.revive("a/batch")
+    await h.run_due()
+    return h.job("a/batch")
+
+
+@pytest.mark.parametrize("handler", [payout, payout_in_a_thread])
+async def test_a_handler_gets_no_member_if_one_is_missing_and_a_client_gets_the_rest(h, handler, caplog):
+    batch = await repair_batch(h, handler.job(), 3, purged=["a/2"])
+    problem = "The batch a/batch has only 2 of its 3 members: the others were purged."
+    assert (batch.state, problem in batch.terminal_cause, paid) == ("DeadLettered", True, [])
+    caplog.clear()
+    assert [member.job_id async for member in h.client.members("a/batch")] == ["a/0", "a/1"]
+    assert caplog.messages == [f"Not all members can be listed. {problem}"]
+
+
+async def test_a_client_warns_of_an_unknown_batch_but_not_of_a_whole_or_an_open_one(h, caplog):
+    async with h.batch(work.job(), key="batch") as batch:
+        await batch.enqueue(work.job())
+        assert len([member async for member in h.client.members("a/batch")]) == 1
+    await h.run_due()
+    assert len([member async for member in h.client.members("a/batch")]) == 1
+    assert not caplog.messages
+    assert [member async for member in h.client.members("a/unknown")] == []
+    assert "The batch a/unknown does not exist" in caplog.text
+
+
+@pytest.mark.parametrize("count", [1, 17])
+async def test_the_read_of_a_purged_parent_fails_within_seconds(h, other, count):
+    workflow = Workflow("import", key="1")
+    parts = [workflow.add(f"{number}", work.job(), queue=other) for number in range(count)]
+    reader = workflow.add("reader", read.job(parts[0]), after=parts)
+    broken.add(reader)
+    await h.start_workflow(workflow)
+    await h.run_due()
+    await h.purge(parts[0])
+    broken.clear()
+    await h.requeue(reader)
+    await h.advance(2)
+    message = f"The parent {parts[0]} was purged with its output. No retry helps: enqueue the work again."
+    assert h.job(reader).output_value == [True, parts[0], None, message]
+
+
+async def test_the_read_of_another_job_still_waits_until_that_is_enqueued(h):
+    readers = [await h.enqueue(read.job(job_id)) for job_id in ("a/late", "a/never")]
+    await h.advance(20)
+    await h.enqueue(work.job(), key="late")
+    await h.advance(10)
+    late, never = (h.job(job_id).output_value for job_id in readers)
+    assert (late, never[0], "did not end within 30 s" in never[3]) == (1, False, True)
 
 
 @pytest.mark.parametrize("count", [2, 17])

@@ -6,6 +6,8 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import asyncpg
+
 from tidelog_events.bounds import MAX_HISTORY_ROWS
 from tidelog_events.identity import JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
@@ -26,8 +28,6 @@ from tidelog_projections.tables.rows import (
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-
-    import asyncpg
 
     from tidelog_postgres.connection import Connection
 
@@ -123,6 +123,18 @@ _ENDED_JOBS: Final = f"{_JOBS} AND j.state = ANY($2::text[]) ORDER BY j.job_id"
 _MEMBERS: Final = (
     f"{_RECORD} WHERE j.member_of = $1 AND j.enqueue_sequence > $2 ORDER BY j.enqueue_sequence LIMIT $3"
 )
+_COUNT_MEMBERS: Final = "SELECT count(*) FROM tidelog.jobs WHERE member_of = $1 AND enqueue_sequence > $2"
+_MAX_ANCESTORS: Final = 20_000
+"""Enough for the largest workflow."""
+_DEPENDS_ON: Final = f"""
+WITH RECURSIVE above (job_id) AS (
+    SELECT $1::text COLLATE "C"
+    UNION SELECT d.parent_id FROM above a, LATERAL (
+        SELECT parent_id FROM tidelog.job_dependencies WHERE job_id = a.job_id OFFSET 0
+    ) AS d
+)
+SELECT EXISTS (SELECT FROM (TABLE above LIMIT {_MAX_ANCESTORS}) AS found WHERE job_id = $2)
+"""
 
 
 async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
@@ -150,6 +162,19 @@ async def members(connection: Connection, batch: JobRecord, *, after: Sequence) 
     """The next members of a batch in the order of their enqueues, at most `MAX_PAGE`."""
     rows = await connection.fetch(_MEMBERS, batch.job_id, max(batch.enqueue_sequence, after), MAX_PAGE)
     return [read_record(row) for row in rows]
+
+
+async def count_members(connection: Connection, batch: JobRecord) -> int:
+    """How many members of a batch have not been purged."""
+    return int(await connection.fetchval(_COUNT_MEMBERS, batch.job_id, batch.enqueue_sequence))
+
+
+async def depends_on(connection: Connection, job_id: JobId, parent_id: JobId) -> bool:
+    """Whether a job names another one as a parent, directly or not. False if the role may not see that."""
+    try:
+        return bool(await connection.fetchval(_DEPENDS_ON, job_id, parent_id))
+    except asyncpg.InsufficientPrivilegeError:
+        return False
 
 
 async def history(connection: Connection, job_id: JobId) -> list[TransitionRow]:

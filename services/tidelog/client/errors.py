@@ -437,7 +437,10 @@ class JobFailed(TidelogError):
 
 
 class JobPurged(TidelogError):
-    """The job of `Client.call`, `result` or `follow` was purged, so it is unknown whether it succeeded."""
+    """The job of `Client.call`, `result` or `follow` was purged, so it is unknown whether it succeeded.
+
+    In a handler, it is also raised for a purged parent, and for the purged members of a batch.
+    """
 
     def __init__(self, job_id: str) -> None:
         super().__init__(job_id)
@@ -445,6 +448,29 @@ class JobPurged(TidelogError):
 
     def __str__(self) -> str:
         return f"{self.job_id} has ended, and was purged with its result. Ask earlier, or keep jobs longer."
+
+
+class ParentPurged(JobPurged, WaitTimeout):
+    """A handler has asked for the output of a purged parent. Earlier releases raised only `WaitTimeout`."""
+
+    def __init__(self, job_id: str) -> None:
+        TidelogError.__init__(self, job_id)
+        self.job_id = job_id
+        self.record = None
+
+    def __str__(self) -> str:
+        return f"The parent {self.job_id} was purged with its output. No retry helps: enqueue the work again."
+
+
+class MembersPurged(JobPurged):
+    """The batch `job_id` or some of its members are gone. `problem` completes a sentence about the batch."""
+
+    def __init__(self, job_id: str, problem: str) -> None:
+        super().__init__(job_id)
+        self.args = (job_id, problem)
+
+    def __str__(self) -> str:
+        return f"The batch {self.job_id} {self.args[1]}."
 
 
 class InvalidCursor(TidelogError, ValueError):

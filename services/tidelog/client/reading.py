@@ -96,6 +96,14 @@ class ReadModel(Protocol):
         """The next members of a batch, in enqueue order."""
         ...
 
+    async def count_members(self, batch: JobRecord) -> int:
+        """How many members of a batch have not been purged."""
+        ...
+
+    async def depends_on(self, job_id: JobId, parent_id: JobId) -> bool:
+        """Whether a job names another one as a parent, directly or through jobs that have not been purged."""
+        ...
+
     async def schedule(self, schedule_id: ScheduleId) -> ScheduleView | None:
         """A schedule. None if it does not exist."""
         ...

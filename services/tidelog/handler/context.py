@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Type
 
 from typing_extensions import TypeVar
 
-from tidelog.client.building.checking import check_tags
+from tidelog.client.building.checking import check_job_id, check_tags
 from tidelog.client.building.enqueue_hooks import EnqueueHook, merged_tags, tags_from
 from tidelog.client.building.newjob import encoded_tags
 from tidelog.client.methods.base import guarded_client
@@ -654,35 +654,40 @@ class JobContext(Generic[StateT_co]):
     async def dependency_output(self, job_id: str) -> Any:
         """The output of a parent, or of any other job. Waits up to 30 seconds until it has ended.
 
-        Parents are not purged before their dependents have ended.
+        Parents are kept until their dependents have ended, and for the repair of those that have failed.
 
         Raises:
             WaitTimeout: the job has not ended, does not exist or was purged.
+            JobPurged: a parent was purged nevertheless. This error is a `WaitTimeout` too.
             DataKeyErased: the output is encrypted with a data key that was erased.
             Undecryptable: its key is missing. The job is returned, even if this is caught.
             TidelogError: Postgres cannot be read.
         """
         client = guarded_client(self._client, self._refuse_value)  # it does not warn
-        return (await client.wait(job_id, _OUTPUT_SECONDS)).output_value
+        return (await self._wait_for_parent(client, job_id, _OUTPUT_SECONDS)).output_value
 
     def dependency_output_blocking(self, job_id: str, *, timeout: float | timedelta = _OUTPUT_SECONDS) -> Any:
         """As `dependency_output`, for handlers in threads."""
         timeout, client = in_seconds(timeout), guarded_client(self._client, self._refuse_value)
-        return client.wait_in_thread(client.wait(job_id, timeout), timeout).output_value
+        return client.wait_in_thread(self._wait_for_parent(client, job_id, timeout), timeout).output_value
+
+    async def _wait_for_parent(self, client: Client, job_id: str, timeout: float) -> JobRecord:
+        return await client._wait(check_job_id(job_id), timeout, self._grant.job_id)  # noqa: SLF001
 
     def members(self) -> AsyncIterator[JobRecord]:
         """The records of this batch's members, in the order of their enqueues. Reads 500 at a time.
 
         Raises:
+            JobPurged: some members were purged. It is raised before the first one is yielded.
             ProjectionBehind: Postgres did not show their ends within 30 seconds.
         """
-        return self.client.members(self.job_id, sequence=self._grant.lease, timeout=_OUTPUT_SECONDS)
+        read = self.client._all_members  # noqa: SLF001
+        return read(self._grant.job_id, sequence=self._grant.lease, timeout=_OUTPUT_SECONDS)
 
     def members_blocking(self) -> Iterator[JobRecord]:
         """As `members`, for handlers in threads."""
-        return iter(
-            self.sync_client.members(self.job_id, sequence=self._grant.lease, timeout=_OUTPUT_SECONDS)
-        )
+        read = self.sync_client._all_members  # noqa: SLF001
+        return iter(read(self._grant.job_id, sequence=self._grant.lease, timeout=_OUTPUT_SECONDS))
 
     def _read_progress(self) -> Progress:
         """Called on another thread. The next change is announced again."""

@@ -190,6 +190,17 @@ class VirtualReadModel:
         members = (job for job in self._engine.ledger.jobs() if job.member_of == batch.job_id)
         return [member for member in members if member.enqueue_sequence > after]
 
+    async def count_members(self, batch: JobRecord) -> int:
+        return len(await self.members(batch, after=batch.enqueue_sequence))
+
+    async def depends_on(self, job_id: JobId, parent_id: JobId) -> bool:
+        ledger = self._engine.ledger
+        parents = {event.job_id: event.parents for event in ledger.enqueued() if ledger.job(event.job_id)}
+        generation = {job_id}
+        while generation and parent_id not in generation:
+            generation = {parent for each in generation for parent in parents.pop(each, ())}
+        return bool(generation)
+
     async def schedule(self, schedule_id: ScheduleId) -> ScheduleView | None:
         return self._engine.ledger.schedule(schedule_id)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Iterable
 from datetime import timedelta
 from functools import partial
@@ -12,7 +13,7 @@ from tidelog.client.building.checking import check_job_id
 from tidelog.client.building.enqueue_hooks import runs_hooks, tags_from
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import JobOptions, NewJob, for_store, new_job
-from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.errors import DEFAULT_TIMEOUT, JobPurged, MembersPurged
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.many import (
     OnDuplicate,
@@ -22,11 +23,13 @@ from tidelog.client.sending.many import (
     without_blocking,
 )
 from tidelog_events.commands import CloseBatch
-from tidelog_events.identity import NO_SEQUENCE
+from tidelog_events.identity import NO_SEQUENCE, JobId
 from tidelog_events.identity import Sequence as EventSequence
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Result
 from tidelog_events.spellings import in_seconds
+
+_logger = logging.getLogger("tidelog.client.client")
 
 
 class EnqueueMethods(ClientBase):
@@ -204,25 +207,47 @@ class EnqueueMethods(ClientBase):
         """Read the members of a batch from Postgres, in the order of their enqueues. Reads 500 at a time.
 
         Args:
-            batch_id: the batch. There are no members if it does not exist.
+            batch_id: the batch. If it does not exist, or if members were purged, a warning is logged.
             sequence: an event of the batch, such as its `lease`, that Postgres must have first.
             timeout: seconds to wait for this event.
 
         Raises:
             ProjectionBehind: as for `get`.
         """
-        timeout = in_seconds(timeout)
-        known = check_job_id(batch_id)
+        try:
+            async for member in self._members(check_job_id(batch_id), sequence, in_seconds(timeout)):
+                yield member
+        except JobPurged as gone:
+            _logger.warning("Not all members can be listed. %s", gone)
+
+    async def _all_members(
+        self, batch_id: JobId, *, sequence: int, timeout: float
+    ) -> AsyncIterator[JobRecord]:
+        """As `members`, but raises `JobPurged` if some are missing, before it yields any."""
+        model = await self.reads.current(self._partition_of(batch_id), timeout, EventSequence(sequence))
+        if (batch := await model.job(batch_id)) is not None:
+            _check_members(batch, await model.count_members(batch))
+        async for member in self._members(batch_id, sequence, timeout):
+            yield member
+
+    async def _members(
+        self, batch_id: JobId, sequence: int | None, timeout: float
+    ) -> AsyncIterator[JobRecord]:
+        """Yield the members that are left. Then raise `JobPurged` if that were not all."""
         needed = NO_SEQUENCE if sequence is None else EventSequence(sequence)
         after = NO_SEQUENCE
+        found = 0
         while True:
-            model = await self.reads.current(self._partition_of(known), timeout, needed)
-            batch = await model.job(known)
-            if batch is None or not (page := await model.members(batch, after=after)):
+            model = await self.reads.current(self._partition_of(batch_id), timeout, needed)
+            if (batch := await model.job(batch_id)) is None:
+                raise MembersPurged(batch_id, "does not exist: it was purged, or never enqueued")
+            if not (page := await model.members(batch, after=after)):
+                _check_members(batch, found)
                 return
             for member in page:
                 yield await self._readable(member)
             after = page[-1].enqueue_sequence
+            found += len(page)
 
     async def close_batch(
         self,
@@ -240,4 +265,12 @@ class EnqueueMethods(ClientBase):
         timeout = in_seconds(timeout)
         await self._dispatcher.control(
             CloseBatch, job_id, timeout, Result.CLOSED, actor=actor, command_id=command_id
+        )
+
+
+def _check_members(batch: JobRecord, found: int) -> None:
+    """Raise `JobPurged` if fewer members were found than the batch has counted."""
+    if batch.batch is not None and found < batch.batch.members:
+        raise MembersPurged(
+            batch.job_id, f"has only {found} of its {batch.batch.members} members: the others were purged"
         )

@@ -22,6 +22,7 @@ from tidelog.client.errors import (
     JobFailed,
     JobPurged,
     NoProjection,
+    ParentPurged,
     ProjectionBehind,
     WaitTimeout,
 )
@@ -52,6 +53,8 @@ _LATE_SECONDS: Final = 4.0
 """How long a call waits for Postgres after its timeout. The limits of a query may be longer."""
 _QUICK_POLLS: Final = 0.1
 """The seconds for which `wait` asks only Postgres. It polls so often then that a watch gains nothing."""
+_SUSPICION: Final = 1.0
+"""After so many seconds, a handler that waits for a parent checks whether that was purged."""
 _MAX_WATCHING_WAITS: Final = 100
 """Further calls of `wait` only take part in the shared poll, which costs no task and no command."""
 
@@ -181,13 +184,16 @@ class ResultMethods(EnqueueMethods):
             WaitTimeout: the job did not end within `timeout` seconds, or is not in Postgres.
             ProjectionBehind: as for `get`.
         """
-        timeout, known = in_seconds(timeout), check_job_id(job_id)
+        return await self._wait(check_job_id(job_id), in_seconds(timeout))
+
+    async def _wait(self, known: JobId, timeout: float, dependent: JobId | None = None) -> JobRecord:
+        """As `wait`. If the job is a parent of `dependent`, and was purged, it raises `ParentPurged`."""
         deadline = deadline_after(timeout)
         if self._on_wait is not None:
             self._on_wait()
         # Without catching up, a job that this client has just requeued would still look ended.
         left = await self.reads.catch_up(self._partition_of(known), timeout)
-        poll = partial(self._ended_row, known, timeout)
+        poll = partial(self._ended_row, known, timeout, dependent=dependent)
         # A client that has only read so far may lack the right to send commands.
         if not self.reads.has_written(self._partition_of(known)) or self._waits >= _MAX_WATCHING_WAITS:
             async with self._decoding_late_job():
@@ -202,10 +208,18 @@ class ResultMethods(EnqueueMethods):
             self._waits -= 1
         return await self._readable(ended, deadline)
 
-    async def _ended_row(self, job_id: JobId, timeout: float, left: float) -> JobRecord:
+    async def _ended_row(
+        self, job_id: JobId, timeout: float, left: float, dependent: JobId | None = None
+    ) -> JobRecord:
         """Poll Postgres for the seconds that are `left` of the `timeout`."""
         model, deadline = await self.reads.model(), self.reads.seconds() + left
-        ended = await model.wait_terminal(job_id, timeout=left)
+        ended = await model.wait_terminal(
+            job_id, timeout=left if dependent is None else min(left, _SUSPICION)
+        )
+        if ended is None and dependent is not None:
+            if await self._is_purged_parent(job_id, dependent, deadline):
+                raise ParentPurged(job_id)
+            ended = await model.wait_terminal(job_id, timeout=deadline - self.reads.seconds())
         if ended is not None and ended.state is not JobState.SUCCEEDED and self.reads.lags:
             # Another process may just have requeued or replaced the job.
             await self.reads.catch_up_with_log(self._partition_of(job_id), deadline - self.reads.seconds())
@@ -213,6 +227,18 @@ class ResultMethods(EnqueueMethods):
         if ended is not None:
             return ended
         raise WaitTimeout(job_id, timeout, await model.job(job_id))
+
+    async def _is_purged_parent(self, job_id: JobId, dependent: JobId, deadline: float) -> bool:
+        """A parent existed before its dependent. So if current tables lack it, it was purged."""
+        model = await self.reads.model()
+        if await model.job(job_id) is not None:
+            return False
+        for each in (job_id, dependent):
+            if not await self.reads.catch_up_with_log(
+                self._partition_of(each), deadline - self.reads.seconds()
+            ):
+                return False
+        return await model.job(job_id) is None and await model.depends_on(dependent, job_id)
 
     @asynccontextmanager
     async def _decoding_late_job(self) -> AsyncIterator[None]:
