@@ -1,7 +1,7 @@
 """Handlers that read other jobs, beside an earlier commit: `python -m bench.reads COMMIT`.
 
-A worker of each version works off the same backlogs in turn. They share the engine and the projector, which
-has its default delay. For the last backlog, the projector is stopped.
+A worker of each version works off the same backlogs in turn. They share the engine and the projector of this
+checkout, with the default delay. For the last backlog, the projector is stopped.
 """
 
 from __future__ import annotations
