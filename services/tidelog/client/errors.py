@@ -387,6 +387,8 @@ class ClientClosed(TidelogError):
 class ClientBlocked(TidelogError):
     """A call of `SyncClient` timed out, because the event loop that runs the client did not respond.
 
+    It is also raised if a handler blocks the worker's event loop while it uses `ctx.client` on another one.
+
     Attributes:
         is_started: whether the call had started. Then it may still take effect; otherwise nothing was sent.
     """

@@ -125,7 +125,8 @@ class Settings(BaseSettings):
         large_values_within_timeout: whether the timeout of `get`, `steps`, `wait`, `result` and `call` also
             covers their downloads. By default, each download may take 60 s.
         projection_delay: how long projectors collect events before they write them, 0 to 1 seconds. Your own
-            SQL sees changes that much later. Clients and commands do not wait for it.
+            SQL, and the reads of other clients, see changes that much later. A client's own writes, handlers
+            and commands do not wait for it.
         kafka_security_protocol: Kafka's `security.protocol`.
         kafka_ca_file: PEM file with trusted certificate authorities. Default: the system's.
         kafka_certificate_file: PEM file with the client certificate, if the brokers require one.
