@@ -44,6 +44,8 @@ class Ties:
         ends: for each of its ends without success, the claims that it has passed on to its dependents.
         member_claims: what a batch passes on if it is cancelled because of a member.
         claims: the sets of claims on this job.
+        own_claim: the place in `claims` of its last cancellation.
+        first_end: when it has first ended without success.
         until: until when it keeps others now.
         reach: until when others may rely on what it has ever answered.
         has_lapsed: whether it was started again after it had ceased to keep others.
@@ -55,6 +57,8 @@ class Ties:
     ends: list[frozenset] = field(default_factory=list)
     member_claims: frozenset = NO_CLAIM
     claims: list[frozenset] = field(default_factory=list)
+    own_claim: int = 0
+    first_end: float = inf
     until: float = inf
     reach: float = 0
     has_records: bool = False
@@ -95,6 +99,8 @@ class RepairChecker:
             ties.has_lapsed |= ties.until <= event.at + self._skew
             ties.is_requeued = isinstance(event, Requeued)
             ties.member_claims = NO_CLAIM
+            if isinstance(event, Revived):  # its own cancellation no longer keeps it
+                ties.claims[ties.own_claim] |= NO_CLAIM
         if isinstance(event, MemberEnded) and event.member_state is not JobState.SUCCEEDED:
             passed = self._ties[event.member_id].ends[-1]
             ties.member_claims = passed - NO_CLAIM | ties.member_claims if None in passed else passed
@@ -119,7 +125,9 @@ class RepairChecker:
             return
         claims = self._claims_of(ties, event)
         ties.ends.append(claims)
+        ties.first_end = min(ties.first_end, event.at)
         if event.state is JobState.CANCELLED:
+            ties.own_claim = len(ties.claims)
             ties.claims.append(claims)
             if ties.caller is not None and ties.has_records:
                 ties.claims.append(frozenset({Claim(ties.caller, event.state, event.at)}))
@@ -153,10 +161,14 @@ class RepairChecker:
         earliest = max((min(map(self._end, options)) for options in claims), default=0)
         keepers = {claim.keeper for options in claims for claim in options if claim}
         if earliest and len(keepers) == 1:
+            below, asked_at = self._ties[job_id], earliest - self._skew
             for keeper in keepers.pop().with_callers():
-                if keeper.has_lapsed or not keeper.until:
+                is_abandoned = below.job.record.terminal_cause == f"caller-ended:{keeper.job.record.job_id}"
+                has_failed = keeper.first_end < asked_at and keeper.job.record.state is not JobState.SUCCEEDED
+                if keeper.has_lapsed or not keeper.until or (is_abandoned and not has_failed):
                     break
                 earliest = max(earliest, keeper.until - self._skew)
+                below = keeper
         return earliest
 
     def latest_purge(self, job_id):

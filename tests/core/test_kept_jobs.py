@@ -161,3 +161,21 @@ def test_a_partition_whose_clock_is_ahead_asks_only_once():
     assert pair.deliver(pass_time(pair.b, 14)) == 2
     assert not pass_time(pair.b, 14)
     assert (list(pair.a.state.jobs), list(pair.b.state.jobs)) == (["a/failure"], [])
+
+
+def test_nested_joins_hold_their_parents_while_the_job_above_them_is_still_pending():
+    pair = Pair()
+    a, b = pair.a, pair.b
+    play(b, enqueue("b/parent"), claim("b", "w"), report("w", success("b/parent")))
+    pair.deliver(play(a, enqueue("a/lower", wire_name=JOIN_WIRE_NAME, parents=["b/parent"])).messages)
+    play(a, enqueue("a/upper", wire_name=JOIN_WIRE_NAME, parents=["a/lower"]))
+    delayed = play(a, enqueue("a/wide", parents=["a/upper", "b/parent2"])).messages
+    for join in ("a/lower", "a/upper"):
+        pair.deliver(play(a, claim("a", "w"), report("w", success(join))).messages)
+    play(b, enqueue("b/parent2"))
+    pair.deliver(delayed)
+    pass_time(b, 5)
+    assert "b/parent" in b.state.jobs
+    pair.deliver(play(a, {"type": "cancel", "job_id": "a/wide"}).messages)
+    pass_time(b, 5)
+    assert "b/parent" not in b.state.jobs

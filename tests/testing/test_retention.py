@@ -56,6 +56,16 @@ async def chain(ctx: StrictContext, queues: list[str], timeout: float | None = N
     await ctx.sleep("forever", 999 * DAY)
 
 
+@app.job("racer", queue="a", retry=Retry(1))
+async def racer(ctx: StrictContext, queue: str, fails: bool) -> None:
+    await ctx.race(
+        "first", child=ctx.call("slow", chain.job(["f"]), queue=queue), timer=ctx.sleep("timer", 60)
+    )
+    if fails:
+        raise GiveUp("too slow")
+    await ctx.sleep("rest", 7 * DAY)
+
+
 @app.job("payout", queue="a", retry=Retry(1))
 async def payout(ctx: JobContext) -> None:
     async for member in ctx.members():
@@ -224,6 +234,22 @@ async def test_work_that_an_operator_has_cancelled_is_purged_after_a_day(h, othe
     await h.advance(DAY - SECOND)
     assert len(h.jobs()) == 11
     await h.advance(SECOND)
+    assert kept(h) == set()
+
+
+@pytest.mark.parametrize(("fails", "days"), [(False, 1), (True, 14)])
+async def test_the_losers_of_a_race_stay_only_if_their_caller_has_failed(h, other, fails, days):
+    await h.enqueue(racer.job(other, fails))
+    await h.advance(60)
+    await h.advance(days * DAY - SECOND)
+    assert len(h.jobs(state="Cancelled")) == 2
+    await h.advance(SECOND)
+    assert not h.jobs(state="Cancelled")
+
+
+async def test_a_batch_that_is_repaired_at_once_is_purged_a_day_after_its_success(h):
+    await repair_batch(h, work.job(), 3, purged=[])
+    await h.advance(DAY)
     assert kept(h) == set()
 
 

@@ -205,8 +205,6 @@ class Decision:
             assert type(job) is Job  # noqa: S101  `evolve` has changed it
             if job.parents:
                 self._tell_parents(job, event)
-            if job.failure is not None and job.is_revivable:
-                self.keep(job, job.failure)
             if (job.caller is not None or job.journal is not None) and event.state.is_terminal:
                 self._end_calls(job, event)
             if self.state.watches and event.state.is_terminal:

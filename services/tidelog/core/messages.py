@@ -228,7 +228,8 @@ class ChildEnded(CallMessage):
 class AskKeeper(PartitionMessage):
     """To the partition of the job `about`: may its repair still need the job `job_id`?
 
-    `expired` is why that job was kept so far. An engine before 0.11.0 writes this message to `rejects`.
+    `expired` is why that job was kept so far. `is_abandoned` says that `about` is a caller that has
+    cancelled its child itself. An engine before 0.11.0 writes this message to `rejects`.
     """
 
     TYPE = "ask_keeper"
@@ -236,6 +237,7 @@ class AskKeeper(PartitionMessage):
     job_id: JobId
     expired: Keeper
     about: Keeper
+    is_abandoned: bool = False
 
     @property
     def queue(self) -> QueueName:

@@ -49,10 +49,10 @@ def release_parents(decision: Deciding, job: Job) -> None:
     """A job has ended. Its parents may be purged, unless a repair needs them."""
     retained = decision.state.retained
     failure = retained.failure_of(job)
-    if not _may_hold(decision, job):
-        _tell_of_end(decision, job, failure)
-    elif job.pending_number is not None:
-        job.holds_parents = True
+    if _may_hold(decision, job):
+        job.holds_parents = job.pending_number is not None
+        return  # the joins below it hold theirs too, even if the job above it is still a pending enqueue
+    _tell_of_end(decision, job, failure)
     for parent in retained.parents_read_by(job):
         if failure is not None:
             _keep_local_parent(decision, job, parent, failure)

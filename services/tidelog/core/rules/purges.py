@@ -13,7 +13,10 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision
 from tidelog.core.keeper import Keeper
 from tidelog.core.messages import MESSAGE_BYTES, AskKeeper, KeeperAnswered
+from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.identity import NO_SEQUENCE, JobId
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 
@@ -32,7 +35,8 @@ def purge_due_jobs(decision: Decision, limit: int) -> None:
             if keeper is None:
                 decision.purge(decision.take(job.job_id))
                 continue
-            question = AskKeeper(job_id=job.job_id, expired=keeper, about=keeper)
+            is_abandoned = _is_abandoned_by(job, keeper.job_id)
+            question = AskKeeper(job_id=job.job_id, expired=keeper, about=keeper, is_abandoned=is_abandoned)
             outcome = _consult(state, question)
             if isinstance(outcome, AskKeeper):
                 _send(decision, outcome)
@@ -55,9 +59,10 @@ def keeper_answered(decision: Decision, answer: KeeperAnswered) -> None:
     """Keep the job that has asked, or let the next timers purge it."""
     state = decision.state
     job = state.jobs.load(answer.job_id)
-    if job is None or job.kept_for != answer.expired:
+    if job is None or state.retained.keeper_of(job) != answer.expired:
         return  # it was purged by hand, or another failure needs it now
     job.kept_for = None
+    job.failure = None
     state.jobs.changed[job.job_id] = None
     # This partition's clock and settings say when a time is over. Otherwise it might ask without a pause.
     if answer.renewed is not None and answer.renewed.state is None:
@@ -73,18 +78,30 @@ def _consult(state: PartitionState, question: AskKeeper) -> Keeper | AskKeeper |
     A cancelled child whose own retention time is over passes the question on to its caller, which can
     requeue it.
     """
-    about = question.about
-    while state.owns(about.job_id):
-        job = state.jobs.find(about.job_id, about.sequence)
-        if job is None:
+    while state.owns(question.about.job_id):
+        job = state.jobs.find(question.about.job_id, question.about.sequence)
+        if job is None or (question.is_abandoned and not _may_want_child_back(job)):
             return None
         keeper = state.retained.as_keeper(job, state.now)
         if state.retention.end_of(keeper) > state.now and not job.purge_requested:
             return keeper
         if job.state is not JobState.CANCELLED or job.caller is None:
             return None
-        about = replace(about, job_id=job.caller.job_id, sequence=job.caller.sequence)
-    return replace(question, about=about)
+        about = replace(keeper, job_id=job.caller.job_id, sequence=job.caller.sequence)
+        question = replace(question, about=about, is_abandoned=_is_abandoned_by(job, about.job_id))
+    return question
+
+
+def _is_abandoned_by(child: Job, caller_id: JobId) -> bool:
+    """Whether a caller has cancelled this child, as it does with the loser of a race."""
+    return CancelCause.parse(child.terminal_cause) == CancelCause(CancelKind.CALLER_ENDED, caller_id)
+
+
+def _may_want_child_back(caller: Job) -> bool:
+    """Only a repair returns to an abandoned child, so its caller must have ended without success."""
+    if caller.state.is_terminal:
+        return caller.state is not JobState.SUCCEEDED
+    return caller.last_end != NO_SEQUENCE
 
 
 def _send(decision: Decision, message: AskKeeper | KeeperAnswered) -> None:

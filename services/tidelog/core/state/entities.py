@@ -115,7 +115,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         journal: its steps, cursor and waits; None if it has never had any.
         lost_leases: how many of its leases have expired in a row.
         failure: the failure that has cancelled it through a parent or a member, or that will cancel a batch.
-        kept_for: of the jobs whose repair may need it, the one that is kept longest.
+        kept_for: of the other keepers, the one that lasts longest. Unlike `failure`, it outlasts a revive.
         holds_parents: for a join that has succeeded, whether other partitions still keep its parents.
     """
 

@@ -211,10 +211,16 @@ class RetainedJobs:
         return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=job.terminal_at)
 
     def keeper_of(self, job: Job) -> Keeper | None:
-        """The keeper that has a say in the purge of a job, or None."""
-        if job.kept_for is None or job.purge_requested or not self._retention.keeps_for_repair:
+        """The keeper that has a say in the purge of a job, or None.
+
+        It is the one that lasts longer of `kept_for` and the failure that has cancelled the job.
+        """
+        if job.kept_for is None and job.failure is None:
             return None
-        return job.kept_for
+        if job.purge_requested or not self._retention.keeps_for_repair:
+            return None
+        keepers = filter(None, (job.kept_for, job.failure if job.is_revivable else None))
+        return max(keepers, key=self._retention.end_of, default=None)
 
     def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
         """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed."""
