@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -13,7 +14,7 @@ from tidelog.log.postgres.session import STATEMENT_SECONDS, Session, transaction
 if TYPE_CHECKING:
     import asyncpg
 
-    from tidelog.log.postgres.session import Connection
+    from tidelog.log.postgres.session import Connection, Rows
 
 _FIND = """
 SELECT t.id, t.name, t.cleanup, t.moved_to, array_agg(p.id ORDER BY p.partition)::text[] AS partition_ids
@@ -88,18 +89,31 @@ class TopicCatalog:
         self._session = session
         self._finds_moved = finds_moved
         self._known: dict[str, Topic] = {}
+        self._finding: dict[str, asyncio.Task[Rows]] = {}
 
     async def find(self, name: str) -> Topic:
         """Find a topic by name. Raises `UnknownTopic` or `LogMoved`."""
         self._session.check_open()
         topic = self._known.get(name)
         if topic is None:
-            for row in await self._session.fetch(_FIND, [name]):
+            for row in await asyncio.shield(self._finding.get(name) or self._start_finding(name)):
                 topic = self._known[name] = self._read(row)
         if topic is None:
             await self.check_not_moved(f"{name} (moved)")  # `tidelog move-log` may have renamed it
             raise unknown_topic(name)
         return topic
+
+    def _start_finding(self, name: str) -> asyncio.Task[Rows]:
+        """Concurrent calls share the query, since each would open a connection of its own."""
+
+        def forget(done: asyncio.Task[Rows]) -> None:
+            del self._finding[name]
+            if not done.cancelled():
+                done.exception()  # all callers may have left
+
+        task = self._finding[name] = asyncio.create_task(self._session.fetch(_FIND, [name]))
+        task.add_done_callback(forget)
+        return task
 
     async def partition_id(self, tp: TopicPartition) -> int:
         """The id of a partition. Raises `UnknownTopic`."""
