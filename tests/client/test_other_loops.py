@@ -8,7 +8,6 @@ from asgiref.sync import async_to_sync
 from tests.one_process import OnRealLog
 
 from tidelog import JobContext, NewJob, Retry, StrictContext
-from tidelog.client import home_loop
 from tidelog.util.threads import LoopThread
 
 ONCE = Retry(max_attempts=1)
@@ -78,16 +77,13 @@ async def test_calls_work_on_any_loop_whichever_comes_first(log_address, postgre
                 assert await site.client.call(wire_name, {}, timeout=60) == "Cancelled"
 
 
-async def test_a_call_whose_handler_blocks_the_connected_loop_names_the_remedy(
-    postgres_dsn, background, monkeypatch
-):
-    monkeypatch.setattr(home_loop, "_BLOCKED_SECONDS", 0.1)
+async def test_a_call_whose_handler_blocks_the_connected_loop_names_the_remedy(postgres_dsn, background):
     async with OnRealLog(postgres_dsn, postgres_dsn).running() as site:
         declare(site.app, background)
         async with site.projector(), site.worker_on_own_loop(queues=("default",)):
             assert await site.client.call("correct", {}, timeout=60) == "Cancelled"
             failed = await site.client.wait(await site.client.enqueue("blocking", {}), timeout=60)
-            assert "Nothing was sent" in failed.terminal_cause
+            assert "did not respond for 2 s. Nothing was sent" in failed.terminal_cause
             assert "`ctx.sync_client`" in failed.terminal_cause
             assert await site.client.call("correct", {}, timeout=60) == "Cancelled"
             assert len((await site.client.jobs(queue="mail", states=["Cancelled"]).page()).jobs) == 2

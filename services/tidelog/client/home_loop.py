@@ -14,13 +14,14 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self, TypeVar
 
-from tidelog.client.errors import DEFAULT_TIMEOUT, ClientBlocked, ClientClosed
+from tidelog.client.errors import ClientBlocked, ClientClosed
 from tidelog.util.threads import LoopThread, is_running
 
 T = TypeVar("T")
 
 _PROBE_SECONDS: Final = 1.0
-_BLOCKED_SECONDS: Final = DEFAULT_TIMEOUT
+_BLOCKED_SECONDS: Final = 2.0
+"""Short, because all jobs of the worker stand still while a handler blocks its loop for such a call."""
 _CLOSE_SECONDS: Final = 5.0
 _ADVICE: Final = (
     "This call of `ctx.client` ran on another event loop than the worker's. In a plain function, use "
