@@ -167,8 +167,8 @@ class OneProcess:
 class OnRealLog(OneProcess):
     """The same roles on the log that the settings name."""
 
-    def __init__(self, log, postgres):
-        self.settings = Settings(log=log, postgres=postgres, prefix=f"test-{uuid4().hex}")
+    def __init__(self, log, postgres, prefix=None):
+        self.settings = Settings(log=log, postgres=postgres, prefix=prefix or f"test-{uuid4().hex}")
         self.app, self.topics = App(self.settings), self.settings.topics
 
     @asynccontextmanager

@@ -9,12 +9,14 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import asyncpg
 import pytest
 from tests.one_process import OnRealLog, until
 from tests.providers.roles import reader_of
 
 from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Settings
 from tidelog.client import freshness
+from tidelog.log.address import open_log
 from tidelog.log.port import LogError
 from tidelog_events.identity import partition_of
 from tidelog_projections.projection import Projection
@@ -352,6 +354,56 @@ async def test_only_the_first_attempt_waits_for_a_stalled_projector_and_the_next
                 await site.client.enqueue(site.export.job(), key=job_id.partition("/")[2], delay=HOUR)
                 assert await state_in_handler() == "Cancelled"
                 assert waits == [partition_of(FAR, PARTITIONS)], "after the end of a stall, it waits again"
+
+
+async def test_a_long_attempt_catches_up_again_once_a_stall_is_over(postgres_dsn, monkeypatch):
+    monkeypatch.setattr(freshness, "FRESH_SECONDS", 1.0)
+    async with installation(postgres_dsn, postgres_dsn) as site:
+        seen, gate = [], asyncio.Event()
+
+        @site.app.job("long", queue=NEAR)
+        async def long(ctx: JobContext, job_id: str) -> None:
+            seen.append((await ctx.client.get(job_id)).state)
+            await gate.wait()
+            seen.append((await ctx.client.jobs(queue=FAR, tags=["late"]).cancel()).done)
+
+        async with site.projector():
+            await site.client.get(job_id := await site.client.enqueue(site.export.job(), delay=HOUR))
+        await site.client.cancel(job_id)
+        await site.client.enqueue(long.job(job_id))
+        async with site.worker():
+            assert await first(seen) == "Scheduled"
+            async with site.projector(HOUR):
+                await until_held_back(site, job_id, "Cancelled")
+                await site.client.enqueue(site.export.job(), delay=HOUR, tags=["late"])
+                gate.set()
+                assert await first(seen) == 1
+
+
+async def test_a_process_that_creates_its_schemas_again_relies_on_no_earlier_offset(postgres_dsn):
+    async def state_in_handler():
+        async with OnRealLog(postgres_dsn, postgres_dsn, prefix="again").running(PARTITIONS) as site:
+            seen = []
+
+            @site.app.job("read", queue=NEAR)
+            async def read(ctx: JobContext, job_id: str) -> None:
+                seen.append((await ctx.client.get(job_id)).state)
+
+            async with site.projector(HOUR), site.worker():
+                # Its partition has no other jobs, so it ends at the same offset both times.
+                job_id = await site.client.enqueue("export", queue="f", delay=HOUR)
+                await until_held_back(site, job_id, "Scheduled")
+                await site.client.cancel(job_id)
+                await site.client.enqueue(read.job(job_id))
+                return await first(seen)
+
+    assert await state_in_handler() == "Cancelled"
+    connection = await asyncpg.connect(postgres_dsn)
+    await connection.execute("DROP SCHEMA tidelog, tidelog_log CASCADE")
+    await connection.close()
+    async with await open_log(postgres_dsn, create=True):
+        pass
+    assert await state_in_handler() == "Cancelled"
 
 
 async def test_an_action_waits_for_a_stalled_projector_once_and_warns(

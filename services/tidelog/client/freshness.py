@@ -44,7 +44,8 @@ class ReadScope:
 
     Attributes:
         since: its reads show what the log had at this time of the monotonic clock.
-        wasted: for how many seconds it has waited in vain. It waits no more after `FRESH_SECONDS`.
+        wasted: for how many seconds it has waited in vain. After `FRESH_SECONDS`, it waits no more until
+            the stall is over.
     """
 
     since: float
@@ -93,6 +94,12 @@ class LogEnds:
                 raise TimeoutError
             if lookup.began >= since:
                 return _DatedEnd(lookup.task.result(), lookup.began)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a lookup has been running for `FRESH_SECONDS`."""
+        overdue = time.monotonic() - FRESH_SECONDS
+        return any(not each.task.done() and each.began <= overdue for each in self._latest.values())
 
     async def close(self) -> None:
         """Cancel the lookups."""
@@ -159,6 +166,8 @@ class LogCatchUp:
         self._ends = ends
         self._topic = topic
         self._partitions = partitions
+        self._reached: dict[Partition, int] = {}
+        """The offsets that this client has seen the tables reach. Others may have had earlier tables."""
 
     async def job(
         self, partition: Partition, job_id: JobId, timeout: float, scope: ReadScope
@@ -169,14 +178,14 @@ class LogCatchUp:
         """
         projection = await self._open_tables()
         progress = _known[projection.address, self._topic].partitions[partition]
-        shown = progress.shown
-        if scope.since <= max(shown.as_of, progress.given_up_as_of):
+        if scope.since <= max(progress.shown.as_of, progress.given_up_as_of):
             return await projection.job(job_id)
+        reached = self._reached.get(partition)
         job = await projection.job_as_is(job_id)
         if job is not None and job.state is JobState.SUCCEEDED:
             return job
         await self.wait(partition, scope.since, timeout, scope)
-        if progress.shown.offset != shown.offset:
+        if progress.shown.offset != reached:
             job = await projection.job_as_is(job_id)
         return job or await projection.job(job_id)
 
@@ -195,6 +204,8 @@ class LogCatchUp:
         except LogError:
             return False
         behind = [each for each in wanted if tables.partitions[each].shown.as_of < since]
+        if scope is not None and scope.wasted > FRESH_SECONDS / 2 and await self._is_over(projection, tables):
+            scope.wasted = 0.0
         wasted = 0.0 if scope is None else scope.wasted
         seconds = min(timeout, FRESH_SECONDS - wasted)
         waits = [self._wait_for(projection, each, tables.partitions[each], since, seconds) for each in behind]
@@ -206,6 +217,21 @@ class LogCatchUp:
                 tables.reminder.log_level, "Handlers and observers may read outdated jobs. %s", problem
             )
         return problem is None
+
+    async def _is_over(self, projection: Projection, tables: _KnownTables) -> bool:
+        """Whether a stall is over: the log responds, and the tables have all that was awaited in vain."""
+        if self._ends.is_silent:
+            return False
+        for partition, progress in list(tables.partitions.items()):
+            if (missed := progress.missed) is None:
+                continue
+            try:
+                if not await projection.wait_for_offset(partition, missed.offset, timeout=0):
+                    return False
+            except TidelogError:
+                return False
+            progress.missed = None
+        return True
 
     async def _wait_for(
         self,
@@ -226,8 +252,9 @@ class LogCatchUp:
                 if await _is_stalled(projection, partition, progress, end):
                     progress.given_up_as_of = max(progress.given_up_as_of, end.as_of)
                     return _BEHIND
-                if end.offset != progress.shown.offset:
+                if end.offset != self._reached.get(partition):
                     await projection.wait_for_offset(partition, end.offset, timeout=inf)
+                    self._reached[partition] = end.offset
         except TimeoutError:
             if end is None:
                 return "The log has not responded in time. Run `tidelog doctor`."
