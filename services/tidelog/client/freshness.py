@@ -129,6 +129,11 @@ class _KnownPartition:
     given_up_as_of: float = -inf
     missed: _DatedEnd | None = None
 
+    def end_stall(self) -> None:
+        """Let all handlers wait again, even those that had given up."""
+        self.missed = None
+        self.given_up_as_of = -inf
+
 
 @dataclass(slots=True)
 class _KnownTables:
@@ -204,7 +209,11 @@ class LogCatchUp:
         except LogError:
             return False
         behind = [each for each in wanted if tables.partitions[each].shown.as_of < since]
-        if scope is not None and scope.wasted > FRESH_SECONDS / 2 and await self._is_over(projection, tables):
+        if (
+            scope is not None
+            and scope.wasted > FRESH_SECONDS / 2
+            and await self._is_over(projection, tables, timeout)
+        ):
             scope.wasted = 0.0
         wasted = 0.0 if scope is None else scope.wasted
         seconds = min(timeout, FRESH_SECONDS - wasted)
@@ -218,7 +227,7 @@ class LogCatchUp:
             )
         return problem is None
 
-    async def _is_over(self, projection: Projection, tables: _KnownTables) -> bool:
+    async def _is_over(self, projection: Projection, tables: _KnownTables, timeout: float) -> bool:
         """Whether a stall is over: the log responds, and the tables have all that was awaited in vain."""
         if self._ends.is_silent:
             return False
@@ -226,11 +235,12 @@ class LogCatchUp:
             if (missed := progress.missed) is None:
                 continue
             try:
-                if not await projection.wait_for_offset(partition, missed.offset, timeout=0):
-                    return False
-            except TidelogError:
+                async with asyncio.timeout(min(timeout, FRESH_SECONDS)):
+                    if not await projection.wait_for_offset(partition, missed.offset, timeout=0):
+                        return False
+            except (TidelogError, TimeoutError):
                 return False
-            progress.missed = None
+            progress.end_stall()
         return True
 
     async def _wait_for(
@@ -278,5 +288,5 @@ async def _is_stalled(
     offset = min(missed.offset, end.offset)  # a restore may have shortened the log
     if not await projection.wait_for_offset(partition, offset, timeout=0):
         return True
-    progress.missed = None
+    progress.end_stall()
     return False

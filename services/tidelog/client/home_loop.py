@@ -14,14 +14,14 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self, TypeVar
 
-from tidelog.client.errors import ClientBlocked, ClientClosed
+from tidelog.client.errors import DEFAULT_TIMEOUT, ClientBlocked, ClientClosed
 from tidelog.util.threads import LoopThread, is_running
 
 T = TypeVar("T")
 
 _PROBE_SECONDS: Final = 1.0
 _BLOCKED_SECONDS: Final = 2.0
-"""Short, because all jobs of the worker stand still while a handler blocks its loop for such a call."""
+"""The limit for a call that has not started. Its handler may block the loop, and with it all jobs."""
 _CLOSE_SECONDS: Final = 5.0
 _ADVICE: Final = (
     "This call of `ctx.client` ran on another event loop than the worker's. In a plain function, use "
@@ -86,8 +86,9 @@ class HomeLoop:
                 await asyncio.wait([outcome], timeout=_PROBE_SECONDS)
                 if outcome.done():
                     return outcome.result()
-                if not await _responds(home, _BLOCKED_SECONDS) and not outcome.done():
-                    raise _blocked(is_started=not turn.acquire(blocking=False))
+                seconds = DEFAULT_TIMEOUT if turn.locked() else _BLOCKED_SECONDS
+                if not await _responds(home, seconds) and not outcome.done():
+                    raise _blocked(seconds, is_started=not turn.acquire(blocking=False))
         finally:
             outcome.cancel()
 
@@ -104,8 +105,8 @@ class HomeLoop:
         return self._thread.loop
 
 
-def _blocked(*, is_started: bool) -> ClientBlocked:
-    error = ClientBlocked(_BLOCKED_SECONDS, is_started=is_started)
+def _blocked(seconds: float, *, is_started: bool) -> ClientBlocked:
+    error = ClientBlocked(seconds, is_started=is_started)
     error.args = (f"{error} {_ADVICE}",)
     return error
 
