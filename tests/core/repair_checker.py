@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from tidelog_events.instants import SECOND
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import StepMark
 from tidelog_events.transitions import (
     CursorSaved,
     Enqueued,
@@ -45,9 +46,9 @@ class Ties:
         member_claims: what a batch passes on if it is cancelled because of a member.
         claims: the sets of claims on this job.
         own_claim: the place in `claims` of its last cancellation.
-        first_end: when it has first ended without success.
         until: until when it keeps others now.
         reach: until when others may rely on what it has ever answered.
+        has_won_race: whether it has recorded a race whose losers are not kept. No event names these.
         has_lapsed: whether it was started again after it had ceased to keep others.
     """
 
@@ -58,10 +59,10 @@ class Ties:
     member_claims: frozenset = NO_CLAIM
     claims: list[frozenset] = field(default_factory=list)
     own_claim: int = 0
-    first_end: float = inf
     until: float = inf
     reach: float = 0
     has_records: bool = False
+    has_won_race: bool = False
     has_lapsed: bool = False
     is_requeued: bool = False
 
@@ -105,6 +106,8 @@ class RepairChecker:
             passed = self._ties[event.member_id].ends[-1]
             ties.member_claims = passed - NO_CLAIM | ties.member_claims if None in passed else passed
         ties.has_records |= isinstance(event, StepRecorded | CursorSaved) or job.record.wait is not None
+        if isinstance(event, StepRecorded) and StepMark.RACE in (event.marks or ()):
+            ties.has_won_race |= StepMark.RAISED not in event.marks
         if isinstance(event, JobTransition) and event.state.is_terminal:
             self._see_end(ties, event)
         until = inf if job.record.order_position is not None else own_end
@@ -125,12 +128,12 @@ class RepairChecker:
             return
         claims = self._claims_of(ties, event)
         ties.ends.append(claims)
-        ties.first_end = min(ties.first_end, event.at)
         if event.state is JobState.CANCELLED:
             ties.own_claim = len(ties.claims)
             ties.claims.append(claims)
             if ties.caller is not None and ties.has_records:
-                ties.claims.append(frozenset({Claim(ties.caller, event.state, event.at)}))
+                claim = frozenset({Claim(ties.caller, event.state, event.at)})
+                ties.claims.append(claim | NO_CLAIM if ties.caller.has_won_race else claim)
         for parent in ties.read_parents():
             # After a requeue, another partition may purge the parent before it hears of that.
             is_racing = ties.is_requeued and parent.job.record.partition != event.partition
@@ -161,14 +164,12 @@ class RepairChecker:
         earliest = max((min(map(self._end, options)) for options in claims), default=0)
         keepers = {claim.keeper for options in claims for claim in options if claim}
         if earliest and len(keepers) == 1:
-            below, asked_at = self._ties[job_id], earliest - self._skew
             for keeper in keepers.pop().with_callers():
-                is_abandoned = below.job.record.terminal_cause == f"caller-ended:{keeper.job.record.job_id}"
-                has_failed = keeper.first_end < asked_at and keeper.job.record.state is not JobState.SUCCEEDED
-                if keeper.has_lapsed or not keeper.until or (is_abandoned and not has_failed):
+                if keeper.has_lapsed or not keeper.until:
                     break
                 earliest = max(earliest, keeper.until - self._skew)
-                below = keeper
+                if keeper.caller is not None and keeper.caller.has_won_race:
+                    break
         return earliest
 
     def latest_purge(self, job_id):

@@ -58,12 +58,18 @@ async def chain(ctx: StrictContext, queues: list[str], timeout: float | None = N
 
 @app.job("racer", queue="a", retry=Retry(1))
 async def racer(ctx: StrictContext, queue: str, fails: bool) -> None:
-    await ctx.race(
-        "first", child=ctx.call("slow", chain.job(["f"]), queue=queue), timer=ctx.sleep("timer", 60)
-    )
-    if fails:
-        raise GiveUp("too slow")
+    async def timer():
+        await ctx.sleep("timer", 60)
+        if fails:
+            raise GiveUp("too slow")
+
+    await ctx.race("first", child=ctx.call("slow", chain.job(["f"]), queue=queue), timer=timer())
     await ctx.sleep("rest", 7 * DAY)
+
+
+@app.job("patient", queue="a", retry=Retry(1))
+async def patient(ctx: StrictContext, queue: str) -> None:
+    await ctx.gather(ctx.call("slow", chain.job(["f"]), queue=queue, timeout=60), ctx.sleep("rest", 3 * DAY))
 
 
 @app.job("payout", queue="a", retry=Retry(1))
@@ -211,6 +217,30 @@ async def test_a_failed_caller_keeps_the_cancelled_jobs_below_it(h, queues):
     assert kept(h) == set()
 
 
+async def test_a_child_that_has_timed_out_stays_although_its_caller_fails_days_later(h, other):
+    await h.enqueue(patient.job(other))
+    await h.advance(17 * DAY - SECOND)
+    assert [job.state for job in h.jobs()] == ["DeadLettered", "Cancelled", "Cancelled"]
+    await h.advance(SECOND)
+    assert kept(h) == set()
+
+
+async def test_a_second_failure_keeps_a_late_dependent_but_no_job_that_was_revived(h, other):
+    broken.add("a/failure")
+    await h.enqueue(work.job(), key="failure")
+    for key in ("merge", "revived"):
+        await h.enqueue(work.job(), key=key, queue=other, parents=["a/failure"])
+    await h.advance(13 * DAY)
+    await h.requeue("a/failure")
+    await h.advance(2 * DAY)
+    await h.enqueue(work.job(), key="late", queue=other, parents=[f"{other}/merge"])
+    broken.clear()
+    await h.requeue("a/failure")
+    await h.revive(f"{other}/revived")
+    await h.advance(2 * DAY)
+    assert kept(h) == {"merge", "late"}
+
+
 async def test_a_quarantined_job_keeps_the_others_for_its_own_retention_time(other):
     async with harness(retention=Settings(retention_quarantined="3d")) as h:
         await start_diamond(h, other, "not-deployed")
@@ -238,7 +268,7 @@ async def test_work_that_an_operator_has_cancelled_is_purged_after_a_day(h, othe
 
 
 @pytest.mark.parametrize(("fails", "days"), [(False, 1), (True, 14)])
-async def test_the_losers_of_a_race_stay_only_if_their_caller_has_failed(h, other, fails, days):
+async def test_the_losers_of_a_race_stay_only_if_its_winner_has_failed(h, other, fails, days):
     await h.enqueue(racer.job(other, fails))
     await h.advance(60)
     await h.advance(days * DAY - SECOND)

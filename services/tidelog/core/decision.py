@@ -239,7 +239,7 @@ class Decision:
         """Tell the caller of a job that has ended. A cancellation or the deadline also stops its children."""
         if job.caller is not None:
             self.tell_caller(job, job.caller)
-            if job.state is JobState.CANCELLED and job.journal is not None:  # a new try would continue it
+            if job.may_be_continued and job.journal is not None:
                 self.keep(job, derive(Keeper, job.caller, state=job.state, at=self.now))
         if job.stops_children(event):
             self.cancel_children(job, job.open_calls())
@@ -262,11 +262,11 @@ class Decision:
             )
         )
 
-    def cancel_children(self, job: Job, calls: Mapping[str, Child]) -> None:
+    def cancel_children(self, job: Job, calls: Mapping[str, Child], *, have_lost: bool = False) -> None:
         """Cancel children through the log, even in this partition. A tree may be too large for a decision."""
         for name, child in calls.items():
             fields = self.call_fields(job.as_caller(name, child.began), child.job_id)
-            self.messages.append(CancelChild(**fields))
+            self.messages.append(CancelChild(**fields, has_lost=have_lost))
 
     def give_up(self, job: Job, calls: Iterable[tuple[str, Child]]) -> None:
         """Cancel children through the log even if they are dead letters, and ask for their ends."""

@@ -248,6 +248,7 @@ def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None
     job.purge_requested = job.is_abandoned = False
     job.replacement = None
     job.failure = None
+    job.has_lost_race = False
     state.cascades.pop(job.job_id, None)  # the remaining dependents wait for its next end
     # A job that was created as Cancelled may still have a signal deadline.
     job.signal_deadline = None

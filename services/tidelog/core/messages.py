@@ -203,9 +203,11 @@ class StartChild(CallMessage):
 
 
 class CancelChild(CallMessage):
-    """Cancel the child of a call."""
+    """Cancel the child of a call. If it `has_lost` a race permanently, no repair comes back to it."""
 
     TYPE = "cancel_child"
+
+    has_lost: bool = False
 
 
 class ChildEnded(CallMessage):
@@ -228,8 +230,7 @@ class ChildEnded(CallMessage):
 class AskKeeper(PartitionMessage):
     """To the partition of the job `about`: may its repair still need the job `job_id`?
 
-    `expired` is why that job was kept so far. `is_abandoned` says that `about` is a caller that has
-    cancelled its child itself. An engine before 0.11.0 writes this message to `rejects`.
+    `expired` is why that job was kept so far. An engine before 0.11.0 writes this message to `rejects`.
     """
 
     TYPE = "ask_keeper"
@@ -237,7 +238,6 @@ class AskKeeper(PartitionMessage):
     job_id: JobId
     expired: Keeper
     about: Keeper
-    is_abandoned: bool = False
 
     @property
     def queue(self) -> QueueName:

@@ -279,6 +279,9 @@ def cancel_child(decision: Decision, message: StartChild | CancelChild) -> None:
     child = _child(decision, message)
     if child is None or child.state.is_terminal:
         return
+    if isinstance(message, CancelChild) and message.has_lost:
+        child.has_lost_race = True
+        decision.state.jobs.changed[child.job_id] = None
     if child.state is not JobState.LEASED:
         decision.cancel(child, CancelCause(CancelKind.CALLER_ENDED, message.caller.job_id))
         resolve_dependents(decision, child)

@@ -15,9 +15,6 @@ from tidelog.core.keeper import Keeper
 from tidelog.core.messages import MESSAGE_BYTES, AskKeeper, KeeperAnswered
 from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
-from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.identity import NO_SEQUENCE, JobId
-from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 
 _LARGE_JOB_BYTES: Final = 64 * 1024
@@ -35,15 +32,14 @@ def purge_due_jobs(decision: Decision, limit: int) -> None:
             if keeper is None:
                 decision.purge(decision.take(job.job_id))
                 continue
-            is_abandoned = _is_abandoned_by(job, keeper.job_id)
-            question = AskKeeper(job_id=job.job_id, expired=keeper, about=keeper, is_abandoned=is_abandoned)
+            question = AskKeeper(job_id=job.job_id, expired=keeper, about=keeper)
             outcome = _consult(state, question)
             if isinstance(outcome, AskKeeper):
                 _send(decision, outcome)
             elif outcome is None:
                 decision.purge(decision.take(job.job_id))
             else:
-                decision.keep(job, outcome)
+                _replace_keeper(decision, job, keeper, outcome)
 
 
 def ask_keeper(decision: Decision, question: AskKeeper) -> None:
@@ -61,15 +57,24 @@ def keeper_answered(decision: Decision, answer: KeeperAnswered) -> None:
     job = state.jobs.load(answer.job_id)
     if job is None or state.retained.keeper_of(job) != answer.expired:
         return  # it was purged by hand, or another failure needs it now
-    job.kept_for = None
-    job.failure = None
-    state.jobs.changed[job.job_id] = None
+    renewed = answer.renewed
     # This partition's clock and settings say when a time is over. Otherwise it might ask without a pause.
-    if answer.renewed is not None and answer.renewed.state is None:
-        decision.keep(job, replace(answer.renewed, at=decision.now))
-    elif answer.renewed is not None and answer.renewed != answer.expired:
-        decision.keep(job, answer.renewed)
-    state.retained.purge_if_due(job, decision.now)
+    if renewed == answer.expired:
+        renewed = None
+    elif renewed is not None and renewed.state is None:
+        renewed = replace(renewed, at=decision.now)
+    _replace_keeper(decision, job, answer.expired, renewed)
+
+
+def _replace_keeper(decision: Decision, job: Job, expired: Keeper, renewed: Keeper | None) -> None:
+    """Store an answer wherever the job names that keeper. The next timers then look at the job again."""
+    if job.kept_for is not None and job.kept_for.job_id == expired.job_id:
+        job.kept_for = renewed
+    if job.failure is not None and job.failure.job_id == expired.job_id:
+        job.failure = renewed
+    decision.state.jobs.changed[job.job_id] = None
+    decision.size += job.size
+    decision.state.retained.add_timer(job, decision.now)
 
 
 def _consult(state: PartitionState, question: AskKeeper) -> Keeper | AskKeeper | None:
@@ -80,28 +85,16 @@ def _consult(state: PartitionState, question: AskKeeper) -> Keeper | AskKeeper |
     """
     while state.owns(question.about.job_id):
         job = state.jobs.find(question.about.job_id, question.about.sequence)
-        if job is None or (question.is_abandoned and not _may_want_child_back(job)):
+        if job is None:
             return None
         keeper = state.retained.as_keeper(job, state.now)
         if state.retention.end_of(keeper) > state.now and not job.purge_requested:
             return keeper
-        if job.state is not JobState.CANCELLED or job.caller is None:
+        if job.caller is None or not job.may_be_continued:
             return None
         about = replace(keeper, job_id=job.caller.job_id, sequence=job.caller.sequence)
-        question = replace(question, about=about, is_abandoned=_is_abandoned_by(job, about.job_id))
+        question = replace(question, about=about)
     return question
-
-
-def _is_abandoned_by(child: Job, caller_id: JobId) -> bool:
-    """Whether a caller has cancelled this child, as it does with the loser of a race."""
-    return CancelCause.parse(child.terminal_cause) == CancelCause(CancelKind.CALLER_ENDED, caller_id)
-
-
-def _may_want_child_back(caller: Job) -> bool:
-    """Only a repair returns to an abandoned child, so its caller must have ended without success."""
-    if caller.state.is_terminal:
-        return caller.state is not JobState.SUCCEEDED
-    return caller.last_end != NO_SEQUENCE
 
 
 def _send(decision: Decision, message: AskKeeper | KeeperAnswered) -> None:

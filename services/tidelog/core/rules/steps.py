@@ -110,7 +110,9 @@ def record_value(
 def _cancel_calls(decision: Decision, command: RecordStep, job: Job) -> None:
     if command.cancels:
         calls = job.open_calls()
-        decision.cancel_children(job, {name: calls[name] for name in command.cancels if name in calls})
+        cancelled = {name: calls[name] for name in command.cancels if name in calls}
+        is_final = StepMark.RACE in command.marks and StepMark.RAISED not in command.marks
+        decision.cancel_children(job, cancelled, have_lost=is_final)
 
 
 def signal_job(decision: Decision, command: SignalJob) -> None:

@@ -117,6 +117,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         failure: the failure that has cancelled it through a parent or a member, or that will cancel a batch.
         kept_for: of the other keepers, the one that lasts longest. Unlike `failure`, it outlasts a revive.
         holds_parents: for a join that has succeeded, whether other partitions still keep its parents.
+        has_lost_race: whether its caller has cancelled it for a race that cannot be reopened.
     """
 
     # Its name in the entry is "changed", because "version" is the tag there.
@@ -145,6 +146,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     failure: Keeper | None = None
     kept_for: Keeper | None = None
     holds_parents: bool = False
+    has_lost_race: bool = False
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -197,6 +199,11 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         """Whether it has not ended, or can be requeued. Its caller can requeue even a cancelled job."""
         is_final = self.state is JobState.SUCCEEDED or (self.state is JobState.CANCELLED and not self.caller)
         return not is_final
+
+    @property
+    def may_be_continued(self) -> bool:
+        """Whether it is a cancelled child to which a repair of its caller may come back."""
+        return self.state is JobState.CANCELLED and self.caller is not None and not self.has_lost_race
 
     def cancel_cause(self, given: str | None) -> CancelCause:
         """The cause of a cancellation at the end of an attempt. `given` is what the worker has reported."""
