@@ -144,9 +144,9 @@ def parent_is_purged_before_its_child_ends(_real, _retained, job):
     return job.order_position is not None
 
 
-@_sabotage(RetainedJobs, "keep", {Invariant.CONTRACT})
-def failure_keeps_nothing_for_its_repair(_real, _retained, _job, _keeper, _now):
-    return False
+@_sabotage(RetainedJobs, "keeper_of", {Invariant.CONTRACT})
+def failure_keeps_nothing_for_its_repair(_real, _retained, _job):
+    return None
 
 
 @_sabotage(RetainedJobs, "as_keeper", {Invariant.LIVENESS})
