@@ -193,6 +193,8 @@ async def test_a_fault_of_all_processes_starts_only_one_deputy(apps, monkeypatch
         )
         await client.enqueue("work", timeout=SECONDS)
         assert caplog.text.count("runs its roles too") == 1
+        faults.failing.clear()  # `running` raises the error of a role that fails during its stop
+        await until(lambda: len(faults.working) == 2)
 
 
 async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, caplog):
