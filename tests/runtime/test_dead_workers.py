@@ -123,15 +123,16 @@ def lock_files_of(pid: int) -> list[Path]:
     return [file for file in files if f"-{pid}-".encode() in file.read_bytes()]
 
 
-def prolong_members(site: Installation, pid: int) -> int:
-    """Send heartbeats for the members of a process, so that no timeout removes them. Returns their number."""
+def prolong_members(site: Installation, pid: int, groups: str = "-(engine|projector)$") -> int:
+    """Send heartbeats for a process in these groups, so that no timeout removes it. Returns their number."""
 
     async def prolong() -> int:
         connection = await asyncpg.connect(site.variables["TIDELOG_POSTGRES"])
         try:
             insert = """INSERT INTO tidelog_log.heartbeats SELECT group_id, now() + interval '50 s', member
-                FROM tidelog_log.members WHERE member LIKE $1 RETURNING 1"""
-            return len(await connection.fetch(insert, f"%-{pid}-%"))
+                FROM tidelog_log.members JOIN tidelog_log.groups g ON g.id = group_id
+                WHERE member LIKE $1 AND g.name ~ $2 RETURNING 1"""
+            return len(await connection.fetch(insert, f"%-{pid}-%", groups))
         finally:
             await connection.close()
 
@@ -151,7 +152,7 @@ def test_a_successor_waits_for_no_timeout_of_a_killed_process(site: Installation
 
     with start() as victim:
         pid, _ = hold(site, "mail")
-        wait_until(lambda: not is_in_postgres or prolong_members(site, pid) >= 3)
+        wait_until(lambda: not is_in_postgres or prolong_members(site, pid) == 2)
         victim.signal(signal.SIGKILL)
         victim.end()
     with start() as successor:
@@ -165,6 +166,20 @@ def test_a_successor_waits_for_no_timeout_of_a_killed_process(site: Installation
             wait_until(lambda: not lock_files_of(pid))
         assert not list(Path(tempfile.gettempdir()).glob(f"tidelog-worker-*-{pid}-*"))
         successor.signal(signal.SIGKILL)  # on Kafka, a stop would wait for the groups of the other roles
+
+
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+def test_a_killed_observer_keeps_its_timeout(site: Installation) -> None:
+    """An event that has killed it would otherwise kill all its successors at once."""
+    with site.start("up", "mailing:app", "--no-monitor") as victim:
+        pid = victim.popen.pid
+        wait_until(lambda: prolong_members(site, pid) == 2 and prolong_members(site, pid, "-observer-look$"))
+        victim.signal(signal.SIGKILL)
+        victim.end()
+    with site.start("up", "mailing:app", "--no-monitor"):
+        wait_until(lambda: not lock_files_of(pid))
+        assert prolong_members(site, pid) == 0
+        assert prolong_members(site, pid, "-observer-look$") == 1
 
 
 def test_only_a_killed_worker_loses_its_lease_and_no_frozen_or_busy_one(site: Installation) -> None:

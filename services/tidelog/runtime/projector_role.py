@@ -32,6 +32,7 @@ async def open_projector(
     `probe` learns whether it is at work, even without metrics.
     """
     async with open_log(settings) as log:
+        log.replace_dead_members_at_once()
         require_server(settings.postgres)  # only `up` and `init` create one
         async with open_projection(settings, create=True) as projection, open_codec(None, settings) as codec:
             await require_topics(log, settings)
