@@ -10,7 +10,6 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import wraps
 from inspect import cleandoc
-from io import TextIOWrapper
 from typing import Final, ParamSpec, cast
 
 import typer
@@ -18,6 +17,7 @@ import typer
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.exits import ExitCode, UsageError, exit_code, result_of
 from tidelog.cli.loading import note_unread_project
+from tidelog.cli.role_output import set_up_role_output
 from tidelog.util.formatting import first_few
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_events.errors import TidelogError
@@ -43,8 +43,8 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         is_role = owns_process.is_set() and "lifeline" in kwargs  # every role has this option
-        if is_role and isinstance(sys.stdout, TextIOWrapper):
-            sys.stdout.reconfigure(line_buffering=True)  # so that what handlers print appears at once
+        if is_role:
+            set_up_role_output()
         with ExitStack() as closing:
             code = 128 + signal.SIGINT
             try:
