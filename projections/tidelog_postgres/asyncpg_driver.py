@@ -141,10 +141,14 @@ def _system_authorities() -> str:
 
 def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
     """A replacement for an error that does not name its cause, or that may quote a password."""
-    if address.is_ambiguous and isinstance(error, OSError):
+    # The poolers of managed services report their limits and outages as an internal error.
+    is_outage = isinstance(error, OSError | asyncpg.InternalServerError)
+    if address.is_ambiguous and is_outage:
         return ConnectionError(f"{type(error).__name__}; {address.advice}")
     if address.is_ambiguous:
         return ConnectFailed(f"{type(error).__name__}; {address.advice}")
+    if isinstance(error, asyncpg.InternalServerError):
+        return ConnectionError(str(error))
     if isinstance(error, FileNotFoundError | PermissionError):
         for name in _FILES:
             if address.options.get(name, "system") != "system" and not os.access(
