@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
+from math import inf
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -12,7 +14,7 @@ import asyncpg
 import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import in_database
-from tests.providers.proxy import Link
+from tests.providers.proxy import Link, Proxy
 from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
 
 from tidelog import App, TidelogError, health, running
@@ -73,6 +75,80 @@ async def test_calls_wait_for_the_log_and_jobs_run_when_it_is_back(settings, pos
             await block.__aexit__(None, None, None)
     assert client.is_closed
     assert "Traceback" not in caplog.text
+
+
+@pytest.mark.usefixtures("patient")
+async def test_a_lifespan_that_fails_after_the_outage_stops_only_the_worker(
+    settings, postgres_server, caplog
+):
+    caplog.set_level(logging.INFO, "tidelog")
+    tries, is_mended = [], asyncio.Event()
+
+    async def lifespan(_):
+        tries.append(True)
+        if not is_mended.is_set():
+            raise OSError("the cache is still down")
+        yield
+
+    app = shop(settings, lifespan=lifespan)
+    async with AsyncExitStack() as stack:
+        async with refusing(postgres_server, settings.log):
+            client = await stack.enter_async_context(running(app, require_log=False))
+        await until(lambda: len(tries) >= 2)
+        assert caplog.text.count("Engine started") == 1
+        assert not health(app).runs_jobs
+        job_id = await client.enqueue("work", timeout=SECONDS)
+        is_mended.set()
+        assert (await client.wait(job_id, timeout=SECONDS)).output_value == "done"
+
+
+class FullPooler(Proxy):
+    """Refuses the connections beyond `room`, as the poolers of managed services do."""
+
+    room = inf
+
+    async def _serve(self, from_client, to_client):
+        if self.connections < self.room:
+            await super()._serve(from_client, to_client)
+            return
+        with closing(to_client), suppress(OSError, asyncio.IncompleteReadError):
+            while (
+                len(await from_client.readexactly(int.from_bytes(await from_client.readexactly(4)) - 4)) == 4
+            ):
+                to_client.write(b"N")  # it has no TLS
+            fields = b"SFATAL\0VFATAL\0CXX000\0MMax client connections reached\0\0"
+            to_client.write(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+
+@pytest.mark.parametrize("room", [0, 3], ids=["from the start", "in the middle of the start"])
+@pytest.mark.usefixtures("patient")
+async def test_a_pooler_that_refuses_with_an_internal_error_is_an_outage(settings, room):
+    async with FullPooler.running(settings.log) as pooler:
+        pooler.room = room
+        app = shop(settings.model_copy(update={"log": pooler.dsn, "postgres": pooler.dsn}))
+        async with running(app, require_log=False) as client:
+            assert "Max client connections reached" in health(app).problems["worker"]
+            pooler.room = inf
+            await work(client)
+
+
+@pytest.mark.parametrize("log", ["postgres", "kafka"])
+@pytest.mark.usefixtures("patient")
+async def test_a_full_disk_holds_up_only_the_engine(settings, request, monkeypatch, log):
+    if log == "kafka":
+        address = f"kafka://{request.getfixturevalue('kafka').address}"
+        settings = settings.model_copy(update={"log": address, "prefix": f"full-{uuid4().hex}"})
+    on_full_disk = partial(open, "/dev/full", "wb", buffering=0)
+    monkeypatch.setattr("tidelog.runtime.engine_role.TemporaryFile", lambda **_: on_full_disk())
+    if log == "postgres":
+        with pytest.raises(TidelogError, match="No space left"):
+            await running(shop(settings)).__aenter__()
+    async with running(app := shop(settings), require_log=False) as client:
+        assert "No space left" in health(app).problems["engine"]
+        await until(lambda: "worker" not in health(app).problems)
+        monkeypatch.undo()
+        await work(client)
+        await until(lambda: health(app).runs_jobs)
 
 
 @pytest.mark.parametrize("log", ["postgres", "kafka"])

@@ -45,6 +45,12 @@ class TidelogConfig(AppConfig):
 
         complete(app)
 
+    def complete_in_thread(self, app: App) -> None:
+        """The same for `running`, which tries again after `ProjectDatabaseFailed`."""
+        from tidelog.django.completion import complete_in_thread
+
+        complete_in_thread(app)
+
     def print_records_once(self) -> None:
         """Adapt Django's console handler to the logging of Tidelog's own processes."""
         for handler in logging.getLogger("django").handlers:

@@ -7,11 +7,13 @@ from types import ModuleType
 from typing import Final
 
 from django.conf import global_settings, settings
+from django.db import Error, connections
 from django.utils.module_loading import import_string
 
 from tidelog.app import App
 from tidelog.django.discovery import all_job_modules, import_views
 from tidelog.django.project import project_app
+from tidelog.settings import ProjectDatabaseFailed
 from tidelog.util.redaction import DEFAULT_REDACTOR
 
 logger = logging.getLogger("tidelog.django")
@@ -19,7 +21,29 @@ logger = logging.getLogger("tidelog.django")
 _TASK_MODULES: Final = ("django.tasks.base", "django_tasks.base")
 
 
-def complete(loaded: App) -> None:
+def complete_in_thread(loaded: App) -> None:
+    """As `complete`, but raise `ProjectDatabaseFailed` if a query of a module has failed."""
+    try:
+        complete(loaded, can_retry=True)
+    except Exception as error:
+        if (failure := _database_error(error)) is None:
+            raise
+        cause = DEFAULT_REDACTOR(f"{type(failure).__name__}: {failure}")
+        raise ProjectDatabaseFailed(
+            "Some tasks and jobs of the project wait for its database, which a module queries when it is"
+            f" imported. If they still wait once the database works, restart this process. {cause}"
+        ) from error
+    finally:
+        connections.close_all()  # no request ends in this thread, and the next try must not get a broken one
+
+
+def _database_error(error: BaseException | None) -> BaseException | None:
+    while error is not None and not isinstance(error, Error):
+        error = error.__cause__
+    return error
+
+
+def complete(loaded: App, *, can_retry: bool = False) -> None:
     """Import all handlers. If this is the project's application, add the tasks of `django.tasks` to it."""
     if (path := _task_without_setting(all_job_modules())) is not None:
         logger.warning(
@@ -34,7 +58,9 @@ def complete(loaded: App) -> None:
         return
     try:
         import_views()
-    except Exception as error:  # noqa: BLE001  a worker without tasks may lack the packages of the views
+    except Exception as error:  # a worker without tasks may lack the packages of the views
+        if can_retry and _database_error(error) is not None:
+            raise
         cause = DEFAULT_REDACTOR(f"{type(error).__name__}: {error}")
         logger.warning("Jobs that only views import have no handler, because ROOT_URLCONF failed: %s", cause)
 

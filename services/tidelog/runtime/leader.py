@@ -48,12 +48,14 @@ class Election:
     """A process that takes part. `watch` gets the problems of the roles, wherever they run.
 
     `log_id` tells installations apart, since equal settings may lead to another log in another process.
+    `engine_may_wait` is `may_wait` of `restarting`, for an engine among the roles.
     """
 
     app: App
     log_id: str
     worker: PingingProbe
     watch: RoleWatch
+    engine_may_wait: bool = False
 
     @asynccontextmanager
     async def open(
@@ -80,6 +82,7 @@ class _Candidate:
         name = sha256(repr((app.name, sorted(roles), values, process.log_id)).encode()).hexdigest()[:12]
         self._lock, self._deputy = LockFile(folder / f"leader.{name}"), LockFile(folder / f"deputy.{name}")
         self._roles, self._worker = roles, process.worker
+        self._engine_may_wait = process.engine_may_wait
         self._watch = RoleWatch([engine] if engine else [])
         # `health` does not name a projector that waits for Postgres, but a deputy may be able to reach it.
         self._probes = [probe for probe in (engine, projector) if probe] or [self._worker]
@@ -154,7 +157,9 @@ class _Candidate:
         self._leads = True
         try:
             async with restarting(readers, self._watch, must_start=must_start):
-                async with restarting(engine, self._watch, must_start=must_start):
+                async with restarting(
+                    engine, self._watch, must_start=must_start, may_wait=self._engine_may_wait
+                ):
                     yield
                 self._release()
         finally:

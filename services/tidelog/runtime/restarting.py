@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -85,6 +86,12 @@ def _mute_kafka_client() -> Iterator[None]:
         client.setLevel(level)
 
 
+def _is_disk_full(error: BaseException) -> bool:
+    if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return True
+    return error.__cause__ is not None and _is_disk_full(error.__cause__)
+
+
 @asynccontextmanager
 async def restarting(
     roles: Mapping[str, OpenRole], watch: RoleWatch, *, must_start: bool = True, may_wait: bool = False
@@ -92,7 +99,7 @@ async def restarting(
     """Run roles during the block, and restart each one that fails. Raises the errors of their stop.
 
     With `must_start`, the block begins when all are open, and an error before that is raised. With
-    `may_wait`, a role that meets an outage counts as open, and starts when the service is back.
+    `may_wait`, a role that meets an outage or a full disk counts as open, and starts when that has passed.
     An exception in the block stops them without a grace time.
     """
     stop, unopened = asyncio.Event(), set(roles if must_start else ())
@@ -118,7 +125,7 @@ async def restarting(
             return True
 
         def report(error: Exception, seconds: float) -> float | None:
-            if may_wait and is_outage(error):
+            if may_wait and (is_outage(error) or _is_disk_full(error)):
                 settle()
             if name in unopened or (stop.is_set() and name not in watch.failures):
                 raise error

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from typing import Final
@@ -27,16 +26,16 @@ from tidelog.runtime.initialising import initialise
 from tidelog.runtime.leader import Election
 from tidelog.runtime.monitor_role import monitor_beside
 from tidelog.runtime.observer_role import SelectedObservers, select_observers
+from tidelog.runtime.project_tasks import ProjectTasks
 from tidelog.runtime.restarting import restarting
 from tidelog.runtime.roles import OpenRole, Role, run_roles, together
 from tidelog.runtime.running_metrics import collecting_metrics
 from tidelog.runtime.start_warnings import warn_of_few_connections, warn_of_missing_observers
 from tidelog.runtime.stopping import StopRequest
-from tidelog.settings import Settings, current_project
+from tidelog.settings import Settings
 from tidelog.util.together import meanwhile
+from tidelog_events.instants import MAX_SECONDS
 from tidelog_postgres.sparing import sparing_connections
-
-_logger: Final = logging.getLogger("tidelog")
 
 _SILENT_SECONDS: Final = 5.0
 """How long a ping may wait for its answer before `health` names the engine."""
@@ -54,19 +53,20 @@ class RunningRoles:
     prune: bool
     metrics: bool | int | str
     watch: RoleWatch = field(default_factory=RoleWatch)
+    _has_tried: bool = field(default=False, init=False)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Client]:
         """Run the roles, each of which restarts alone."""
         app, is_ending = self.app, asyncio.Event()
-        await _complete(app)
+        start = partial(self._start, ProjectTasks(app))
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
             if self.metrics:
                 await enter(collecting_metrics(self.metrics, self.watch))
             stack.enter_context(watch_for_stop(is_ending.is_set))
             closed_last = await enter(AsyncExitStack())
-            await enter(restarting({"worker": self._start}, self.watch, may_wait=not self.require_log))
+            await enter(restarting({"worker": start}, self.watch, may_wait=not self.require_log))
             closed_last.enter_context(sparing_connections())
             is_away = bool(self.watch.failures)
             client = (
@@ -76,15 +76,28 @@ class RunningRoles:
             is_ending.set()
 
     @asynccontextmanager
-    async def _start(self) -> AsyncIterator[Role]:
-        """Create the installation, and start all roles. They run until the end of the block."""
+    async def _start(self, tasks: ProjectTasks) -> AsyncIterator[Role]:
+        """Create the installation, and start all roles. They run until the end of the block.
+
+        If tasks are loaded late, the yielded role ends, so that all roles start again with their queues,
+        schedules and observers. The block has begun by any call but the first.
+        """
+        is_first_try = not self._has_tried
+        self._has_tried = True
         app, watch = self.app, RoleWatch()
         probe = Probe("worker") if self.only_worker else PingingProbe("worker")
         grace_seconds, metrics = self.worker_settings.grace_seconds, bool(self.metrics)
         watch.probes.append(probe)
         self.watch.others[:] = [watch.problems]
-        if not self.require_log and not self.watch.failures:
-            await _require_answer(app.settings)
+        if not self.require_log:
+            # Django's database is often the log's, and a module whose import has failed may fail for ever.
+            await _require_answer(app.settings, is_patient=not is_first_try)
+        await tasks.load()
+        worker_settings = self.worker_settings
+        if tasks.problem is not None:
+            self.watch.others.append({"worker": tasks.problem}.copy)
+        if tasks.is_waiting:
+            worker_settings = replace(worker_settings, quarantine_after=MAX_SECONDS)
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
             if self.only_worker:
@@ -94,24 +107,26 @@ class RunningRoles:
                 await enter(preparing(app))
                 await initialise(app.settings, is_implicit=True)
                 observers = await enter(select_observers(app, (), grace_seconds, metrics_enabled=metrics))
-            roles = Assembly(app, observers, self.worker_settings, self.prune, metrics)
+            roles = Assembly(app, observers, worker_settings, self.prune, metrics)
             stack.enter_context(sparing_connections())
             sharing: OpenRole = partial(together, {})
             if isinstance(probe, PingingProbe):
                 watch.others.append(partial(_silence, probe))
                 async with open_log(app.settings) as log:
                     log_id = await log.fingerprint(app.settings.topics.commands) or log.address
-                election = Election(app, log_id, probe, watch)
+                election = Election(app, log_id, probe, watch, engine_may_wait=not self.require_log)
                 for group in _servers(roles, election):
-                    await enter(restarting(group, watch))
+                    may_wait = election.engine_may_wait and "engine" in group
+                    await enter(restarting(group, watch, may_wait=may_wait))
                 if observers.sharing:
                     sharing = partial(election.open, observers.sharing)
             if self.port is not None:
                 await enter(monitor_beside(app, self.port, owns_logging=False))
             worker = partial(roles.worker, sharing, StopRequest(), probe=probe)
-            await enter(restarting({"worker": worker}, watch))
+            must_start = is_first_try and not tasks.is_waiting  # without its tasks, it may have no queue
+            await enter(restarting({"worker": worker}, watch, must_start=must_start))
             await enter(meanwhile(warn_of_few_connections(app.settings, only_log=self.only_worker)))
-            yield partial(run_roles, [])
+            yield tasks.wait_for_database if tasks.is_waiting else partial(run_roles, [])
 
 
 def _servers(roles: Assembly, election: Election) -> list[dict[str, OpenRole]]:
@@ -135,21 +150,12 @@ def _silence(probe: PingingProbe) -> dict[str, str]:
     return {"engine": "No engine answers the worker."} if is_silent else {}
 
 
-async def _require_answer(settings: Settings) -> None:
-    """Raise `LogUnavailable` soon if the log is silent. The start itself would wait much longer."""
+async def _require_answer(settings: Settings, *, is_patient: bool) -> None:
+    """Raise `LogUnavailable` if the log is away. Unless `is_patient`, a short silence counts as that too."""
     if (seconds := answer_seconds(settings)) < inf:
         try:
             with suppress(LogNotFound):
-                async with asyncio.timeout(seconds), open_log(settings):
+                async with asyncio.timeout(None if is_patient else seconds), open_log(settings):
                     pass
         except TimeoutError:
             raise LogUnavailable(f"The log has not responded within {seconds:g} s.") from None
-
-
-async def _complete(app: App) -> None:
-    """Add the handlers and tasks of a Django project. Their modules may query the database when imported."""
-    if (project := current_project()) is not None:
-        try:
-            await asyncio.to_thread(project.complete, app)
-        except Exception:  # the handlers that the application has imported itself still work
-            _logger.exception("Tidelog cannot load all tasks and jobs of the project, so some will not run.")

@@ -6,7 +6,13 @@ Start at: `definitions.py`.
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.settings.definitions import Settings, settings_with_store, with_edition
 from tidelog.settings.errors import SettingsError
-from tidelog.settings.project import Project, current_project, edition_in_force, use_project
+from tidelog.settings.project import (
+    Project,
+    ProjectDatabaseFailed,
+    current_project,
+    edition_in_force,
+    use_project,
+)
 from tidelog.settings.sources import PREFIX, SETTINGS_FILE
 from tidelog.settings.value_types import Duration, offline, read_log_retention
 
@@ -16,6 +22,7 @@ __all__ = [
     "SETTINGS_FILE",
     "Duration",
     "Project",
+    "ProjectDatabaseFailed",
     "Settings",
     "SettingsError",
     "current_project",

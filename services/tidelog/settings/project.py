@@ -6,6 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from tidelog.editions import EDITIONS, Edition
+from tidelog_events.errors import TidelogError
+
+
+class ProjectDatabaseFailed(TidelogError):
+    """A module of the project could not be imported, because its query failed. A later try may succeed."""
 
 
 class Project(ABC):
@@ -35,7 +40,10 @@ class Project(ABC):
 
     @abstractmethod
     def complete(self, app: object) -> None:
-        """Add the jobs that the project declares elsewhere to an `App`. Raises `SettingsError`."""
+        """Add the jobs that the project declares elsewhere to an `App`. Call it in a thread of a pool.
+
+        Raises `ProjectDatabaseFailed`, `SettingsError`, or any error of the project's modules.
+        """
 
     @abstractmethod
     def is_off_limits(self, postgres: str) -> bool:
