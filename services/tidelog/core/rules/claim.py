@@ -38,7 +38,7 @@ _MAX_OVERDUE: Final = 1_000
 def claim(decision: Decision, command: Claim) -> None:
     """Grant due jobs. If there are none, park the claim, or reply without jobs if it does not wait.
 
-    A watch gets no job. It is parked until one is due.
+    A watch gets no job. It is parked even if one is due, since other watches may have a head start.
 
     With `max_jobs=0`, which no client can send, a repeated claim still gets the jobs of the first one.
     """
@@ -59,7 +59,7 @@ def claim(decision: Decision, command: Claim) -> None:
         _reply(decision, queue, command, [], needs_policies=True)
         return
     grants = _grant(decision, queue, command)
-    if grants or not command.wait_seconds or (command.watch and queue.has_due_work(decision.now)):
+    if grants or not command.wait_seconds:
         _reply(decision, queue, command, grants)
         if grants and queue.told:  # tell the next watch if jobs are left, and otherwise end the head start
             decision.wake_claims(queue.name)
@@ -92,7 +92,11 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
 
 
 def expire_worker(decision: Decision, command: ExpireWorker) -> None:
-    """End a dead worker's parked claims, and give it the shortest leases. Their timers then expire them."""
+    """End a dead worker's parked claims, and give it the shortest leases. Their timers then expire them.
+
+    A job that has lost its previous lease keeps this one. Otherwise a crash loop would use up the attempts of
+    healthy jobs within seconds, and a poison job would kill one process after the other.
+    """
     expiry = later(decision.now, Micros(1))
     for _, queue in sorted(decision.state.queues.items()):
         if (parked := queue.parked.get(command.worker_id)) is not None:
@@ -100,6 +104,8 @@ def expire_worker(decision: Decision, command: ExpireWorker) -> None:
             _reply(decision, queue, parked.claim, [])
         held = [one for (owner, _), ids in queue.granted.items() if owner == command.worker_id for one in ids]
         for job in map(decision.state.jobs.whole, sorted(held)):
+            if job.lost_leases_at(decision.now):
+                continue
             if job.lease_expiry is not None and job.lease_expiry > expiry:
                 renew(decision, job, command, expiry)
     decision.reply(command, Result.OK)

@@ -31,7 +31,7 @@ from tidelog_events.commands import (
 from tidelog_events.identity import JobId
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import SUCCEEDED, JobState
-from tidelog_events.steps import JobWait
+from tidelog_events.steps import JobWait, WaitKind
 from tidelog_events.transitions import (
     Cancelled,
     DeadLettered,
@@ -73,6 +73,7 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
     if job is None:
         return RowResult.STALE_LEASE
     decision.size += job.size
+    decision.state.parking.note_outcome(job.queue, command.worker_id, is_progress=_is_progress(row))
     must_stop = job.cancel_requested
     if job.journal is not None:
         if (undos := job.undos).cancellation is not None:
@@ -80,6 +81,13 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
         elif undos.pending and type(row) is not Success and (must_stop or type(row) is CancelledOutcome):
             return _turn_to_undos(decision, command, job, row)
     return _end_attempt(decision, command, job, row, messages, must_stop=must_stop)
+
+
+def _is_progress(row: Outcome) -> bool:
+    """Whether the handler has finished, or has reached a sleep or a wait. A broken one may snooze."""
+    if isinstance(row, ReturnedOutcome):
+        return row.wait is not None and row.wait.kind is not WaitKind.SNOOZE
+    return type(row) is Success
 
 
 def _end_attempt(

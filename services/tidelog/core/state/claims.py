@@ -29,6 +29,8 @@ _RELEASED_EXTRA: Final = Micros(120_000)
 _MAX_RELEASED_JOBS: Final = 2_000
 _MAX_RELEASERS: Final = 6
 """Also bounds that head start, for which the jobs behind a released one may wait."""
+_MAX_FAILING: Final = 1_000
+"""A killed worker never succeeds again, so the oldest failures are forgotten."""
 
 
 @dataclass(slots=True)
@@ -43,6 +45,8 @@ class Parking:
     """When each of these queues can serve its next claim."""
     releasers: OrderedDict[JobId, tuple[WorkerId, ...]] = field(default_factory=OrderedDict)
     """The workers that could not run a job, for the jobs that were released last."""
+    failing: OrderedDict[tuple[QueueName, WorkerId], None] = field(default_factory=OrderedDict)
+    """The workers whose last attempt in a queue made no progress, the most recent one last."""
     head_start: HeadStart = field(default_factory=HeadStart)
     next_number: int = 0
 
@@ -75,6 +79,14 @@ class Parking:
         if len(self.releasers) > _MAX_RELEASED_JOBS:
             self.releasers.popitem(last=False)
 
+    def note_outcome(self, queue: QueueName, worker_id: WorkerId, *, is_progress: bool) -> None:
+        """Remember whether a worker's last attempt in a queue has made progress."""
+        self.failing.pop((queue, worker_id), None)
+        if not is_progress:
+            self.failing[queue, worker_id] = None
+            if len(self.failing) > _MAX_FAILING:
+                self.failing.popitem(last=False)
+
     def to_serve(self, queue: Queue, now: Instant) -> Iterator[ParkedClaim]:
         """The claims to reply to while a queue has due jobs. The caller serves each before it continues.
 
@@ -90,7 +102,7 @@ class Parking:
             releasers = None if job_id is None else self.releasers.get(job_id)
             if releasers and queue.told and not is_late:
                 return
-            parked = _least_like(queue, releasers) if releasers else _in_turn(queue, is_late=is_late)
+            parked = _least_like(queue, releasers) if releasers else self._in_turn(queue, is_late=is_late)
             yield parked
             if parked.claim.watch:
                 if is_late or not queue.told:
@@ -98,19 +110,21 @@ class Parking:
                     queue.remind_at = later(now, Micros(self.head_start.length + extra))
                 queue.told += 1
 
+    def _in_turn(self, queue: Queue, *, is_late: bool) -> ParkedClaim:
+        """The oldest parked claim, but the oldest long poll overtakes the watches if its worker is idle.
 
-def _in_turn(queue: Queue, *, is_late: bool) -> ParkedClaim:
-    """The oldest parked claim, but the oldest long poll overtakes the watches if its worker is idle.
-
-    That saves a round trip. If a busy worker overtook them too, one process would get all jobs, since only
-    the workers that have just had a job send long polls.
-    """
-    first = next(iter(queue.parked.values()))
-    if first.claim.watch:
-        poll = next((each for each in queue.parked.values() if not each.claim.watch), None)
-        if poll is not None and (is_late or not queue.is_leased_by(poll.claim.worker_id)):
-            return poll
-    return first
+        That saves a round trip. If a busy worker overtook them too, one process would get all jobs, since
+        only the workers that have just had a job send long polls. So would a worker that fails at once, and
+        is therefore always idle.
+        """
+        first = next(iter(queue.parked.values()))
+        if not first.claim.watch:
+            return first
+        polls = (each for each in queue.parked.values() if not each.claim.watch)
+        if is_late:
+            return next(polls, first)
+        poll = next((each for each in polls if (queue.name, each.claim.worker_id) not in self.failing), None)
+        return first if poll is None or queue.is_leased_by(poll.claim.worker_id) else poll
 
 
 def _least_like(queue: Queue, releasers: tuple[WorkerId, ...]) -> ParkedClaim:

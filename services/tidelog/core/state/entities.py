@@ -245,10 +245,14 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         self.lease_command_id = event.cause_command_id
         self.lease_reply_to = event.reply_to
 
+    def lost_leases_at(self, now: Instant) -> int:
+        """The leases that it has lost in a row before the current one. A long lease resets the count."""
+        is_quick = now - (self.leased_at or now) < SUSPECT_SECONDS * SECOND
+        return self.lost_leases if is_quick else 0
+
     def count_lost_leases(self, event: JobTransition) -> None:
         """Count the end of a lease, after `apply`. A quick return proves nothing, so the row goes on."""
-        is_quick = event.at - (self.leased_at or event.at) < SUSPECT_SECONDS * SECOND
-        row = self.lost_leases if is_quick else 0
+        row = self.lost_leases_at(event.at)
         if type(event) is LeaseExpired and not self.state.is_terminal:
             self.lost_leases = row + 1
         else:
