@@ -65,7 +65,11 @@ class Installation:
         engines: by host. Those of dead processes are removed.
         busy: the actions that the client has not finished.
         suspended_seconds: for how long all processes were suspended.
+        finds_lock_files: whether a new worker reports the death of its predecessor. Otherwise each process
+            has a new temporary folder.
     """
+
+    app = jobs.app
 
     def __init__(self, plan):
         self.setup = setup = plan.setup
@@ -103,9 +107,10 @@ class Installation:
         self.processes, self.engines, self._stops = {}, {}, {}
         self.busy = set()
         self.suspended_seconds = self._suspended_until = 0.0
+        self.finds_lock_files = plan.seed % 2 == 1
+        self.queues = queue_names(setup.partitions, setup.queues)
         self._seed = plan.seed
         self._worker_ids = {}
-        self._queues = queue_names(setup.partitions, setup.queues)
         self._requests = asyncio.Queue()
 
     def start(self, host):
@@ -165,6 +170,18 @@ class Installation:
         self.busy.add(number)
         self._requests.put_nowait((action, number))
 
+    def worker_settings(self):
+        return WorkerSettings(
+            queues=tuple(self.queues),
+            concurrency=self.setup.concurrency,
+            prefetch=self.setup.prefetch,
+            lease_seconds=self.setup.lease,
+            wait_seconds=self.setup.lease,
+            grace_seconds=1.0,
+            max_hanging=0,
+            quarantine_after=1.0,
+        )
+
     def _exited(self, host, task):
         if not isinstance(error := task.exception(), LogUnavailable | WorkerHangs | None):
             self.ledger.report(Invariant.EXCEPTIONS, "".join(traceback.format_exception(error)))
@@ -195,28 +212,18 @@ class Installation:
         async def connect():
             return Connection(self.network, host)
 
-        settings = WorkerSettings(
-            queues=tuple(self._queues),
-            concurrency=self.setup.concurrency,
-            prefetch=self.setup.prefetch,
-            lease_seconds=self.setup.lease,
-            wait_seconds=self.setup.lease,
-            grace_seconds=1.0,
-            max_hanging=0,
-            quarantine_after=1.0,
-        )
         async with self._client(host) as client:
             worker = Worker(
-                registry=jobs.app.registry,
+                registry=self.app.registry,
                 open_log=connect,
                 topics=TOPICS,
-                settings=settings,
+                settings=self.worker_settings(),
                 client=client,
                 state=self,
             )
             dead, self._worker_ids[host] = self._worker_ids.get(host), worker.worker_id
             running = [worker.run(stop)]
-            if dead is not None and self._seed % 2:  # in other runs, a new process has a new temporary folder
+            if dead is not None and self.finds_lock_files:
                 running.append(self._report_death(host, dead))
             await asyncio.gather(*running)
 
@@ -235,7 +242,7 @@ class Installation:
     async def _run_client(self, host, _stop):
         async def act(action, number):
             rng = Random(f"{self._seed} {number}")  # noqa: S311 - not for cryptography
-            await action(Actor(client, self.ledger, self._queues, number, rng))
+            await action(Actor(client, self.ledger, self.queues, number, rng))
             self.busy.discard(number)
 
         async with self._client(host) as client, asyncio.TaskGroup() as actions:

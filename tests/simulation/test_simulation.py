@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import pickle
 import shlex
 import subprocess
 import sys
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from tests.simulation.conditions import Fault
 from tests.simulation.coverage import SIZE_FEATURES, Coverage
 from tests.simulation.ledger import Invariant
+from tests.simulation.other_process import ROOT, other_process
 from tests.simulation.plan import Action, Injection, Plan, Setup, plan_of
 from tests.simulation.replays import FEATURES
 from tests.simulation.run import simulate
@@ -24,44 +21,8 @@ from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan
 from tidelog_events.commands import COMMANDS_BY_TYPE
 
 SEEDS = range(72, 112)
-ROOT = Path(__file__).parents[2]
 FIXED = sorted(PLANS.glob("*.json"))
 """Shrunk runs that once found a defect of the product or of a check, each named after it."""
-_SERVE_CALLS = """
-import pickle, sys
-results, sys.stdout = sys.stdout.buffer, sys.stderr
-while sys.stdin.buffer.peek():
-    function, arguments = pickle.load(sys.stdin.buffer)
-    try:
-        outcome = function(*arguments)
-    except Exception:
-        sys.excepthook(*sys.exc_info())
-        outcome = RuntimeError("The call has failed in the other process. See the captured stderr.")
-    pickle.dump(outcome, results)
-    results.flush()
-"""
-
-
-@contextmanager
-def other_process(hash_seed):
-    """Yield a function that makes a call in another process, since a simulation replaces the clocks.
-
-    `multiprocessing` would leave its resource tracker running after the tests.
-    """
-
-    def call(function, *arguments):
-        pickle.dump((function, arguments), child.stdin)
-        child.stdin.flush()
-        if isinstance(outcome := pickle.load(child.stdout), Exception):  # noqa: S301  from our own child
-            raise outcome
-        return outcome
-
-    command, env = [sys.executable, "-c", _SERVE_CALLS], os.environ | {"PYTHONHASHSEED": hash_seed}
-    with subprocess.Popen(command, cwd=ROOT, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-        try:
-            yield call
-        finally:
-            child.kill()
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,220 @@
+"""Plays a scene of `test_bad_days.py`: healthy jobs beside one trouble, with the product's default settings.
+
+The load and the trouble begin together, once all processes are idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+import orjson
+from tests.simulation.installation import TOPICS, Installation
+from tests.simulation.jobs import NEVER
+from tests.simulation.machine import garbage_at_the_end, replaced, simulated_machine
+from tests.simulation.plan import Plan, Setup
+
+from tidelog import App, JobContext, NewJob, Retry
+from tidelog.roles.engine import intake
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog_events.codec import decode_transition, values_in
+from tidelog_events.states import JobState
+from tidelog_events.transitions import JobTransition
+
+_START_SECONDS = 5.0
+_PATIENCE_SECONDS = 1_000
+"""The default policy has used up its attempts by then. A job that has not ended counts as waiting forever."""
+
+
+class Harm(NamedTuple):
+    """What the healthy jobs have suffered.
+
+    Attributes:
+        dead_letters: how many were dead-lettered.
+        repeats: how many runs they had beyond the first of each.
+        wait: the most seconds from the sending of a job to the start of its last run.
+        claims: how many claims and watches the workers have sent. Only the scenes of a busy host bound them.
+    """
+
+    dead_letters: int
+    repeats: int
+    wait: float
+    claims: float = inf
+
+
+@dataclass(frozen=True)
+class Site:
+    """The installation of a scene. Each worker has ten slots, and serves all queues.
+
+    Attributes:
+        retry: the policy of all jobs.
+        command_seconds: the time that each command costs the engine.
+    """
+
+    retry: Retry = field(default_factory=Retry)
+    workers: int = 4
+    queues: int = 1
+    command_seconds: float = 0.0
+
+
+class Stream(NamedTuple):
+    """Healthy jobs that arrive at random times, `rate` of them in a second, and each run for `seconds`."""
+
+    jobs: int
+    rate: float
+    seconds: float = 1.0
+
+    async def send(self, day):
+        async with asyncio.TaskGroup() as sends:
+            for _ in range(self.jobs):
+                sends.create_task(day.send(1, self.seconds))
+                await asyncio.sleep(day.rng.expovariate(self.rate))
+
+
+class Backlog(NamedTuple):
+    """Healthy jobs that arrive together, and each run for `seconds`."""
+
+    jobs: int
+    seconds: float = 1.0
+
+    async def send(self, day):
+        await day.send(self.jobs, self.seconds)
+
+
+class Scene(NamedTuple):
+    """A row of the table. `bounds` is the most harm that it allows."""
+
+    trouble: Callable[[Day], Awaitable[None]]
+    load: Stream | Backlog
+    site: Site
+    bounds: Harm
+
+    def __str__(self):
+        return f"{self.trouble.__name__}-{type(self.load).__name__.lower()}"
+
+
+class Day(Installation):
+    """One run of a scene.
+
+    Attributes:
+        workers: the hosts of the workers.
+        client: a client that no fault reaches.
+        defects: by host, an async function that its worker awaits at the start of each healthy job.
+    """
+
+    def __init__(self, scene, seed):
+        site = scene.site
+        super().__init__(Plan(seed, Setup(workers=site.workers, queues=site.queues, observers=0), []))
+        self.finds_lock_files = True
+        self.defects = {}
+        self.workers = [host for host in self.hosts if host.startswith("worker")]
+        self.app = App(edition=2, redact=None)
+        self.app.job("healthy", retry=site.retry)(_healthy)
+        self.app.job("poison", retry=site.retry)(_poison)
+        self.client = None
+        self._scene = scene
+        self._sent_at = {}
+        self._started_at = {}
+        self._runs = Counter()
+        self._ends = {}
+        self._commands = Counter()
+        self.network.on_commit = self._take
+
+    async def send(self, count, seconds):
+        """Send healthy jobs that run for some seconds, each to a random queue."""
+        first = len(self._sent_at)
+        jobs = []
+        for number in range(first, first + count):
+            queue = self.rng.choice(self.queues)
+            self._sent_at[f"{queue}/{number}"] = self.scheduler.now
+            jobs.append(NewJob("healthy", {"seconds": seconds}, queue=queue, key=str(number)))
+        await self.client.send_many(jobs)
+
+    def note_run(self, job_id):
+        self._runs[job_id] += 1
+        self._started_at[job_id] = self.scheduler.now
+
+    def worker_settings(self):
+        return WorkerSettings(queues=tuple(self.queues))
+
+    async def play(self):
+        """Returns the harm, once the load and the trouble are over and all healthy jobs have ended."""
+        for host in self.hosts:
+            self.start(host)
+        async with self._client("outside") as self.client:
+            await asyncio.sleep(_START_SECONDS)
+            self._commands.clear()
+            await asyncio.gather(self._scene.trouble(self), self._scene.load.send(self))
+        for _ in range(_PATIENCE_SECONDS):
+            if len(self._ends) == len(self._sent_at):
+                break
+            await asyncio.sleep(1)
+        assert not self.ledger.violations, self.ledger.violations
+        return Harm(
+            dead_letters=Counter(self._ends.values())[JobState.DEAD_LETTERED],
+            repeats=self._runs.total() - len(self._runs),
+            wait=max(map(self._wait_of, self._sent_at)),
+            claims=self._commands["claim"],
+        )
+
+    def _wait_of(self, job_id):
+        if job_id not in self._ends or job_id not in self._started_at:
+            return inf
+        return round(self._started_at[job_id] - self._sent_at[job_id], 2)
+
+    def _take(self, records):
+        for record in records:
+            if record.topic == TOPICS.commands:
+                self._commands.update(orjson.loads(each)["type"] for each in values_in(record.value))
+            elif record.topic == TOPICS.transitions:
+                self._take_event(decode_transition(record.value))
+
+    def _take_event(self, event):
+        if isinstance(event, JobTransition) and event.state.is_terminal and event.job_id in self._sent_at:
+            self._ends[event.job_id] = event.state
+
+
+async def _healthy(ctx: JobContext, seconds: float) -> None:
+    day = ctx.state
+    day.note_run(ctx.job_id)
+    if defect := day.defects.get(socket.gethostname()):
+        await defect()
+    await asyncio.sleep(seconds)
+
+
+async def _poison(ctx: JobContext) -> None:
+    await asyncio.sleep(0.5)
+    ctx.state.kill(socket.gethostname(), 1.0)
+    await asyncio.sleep(NEVER)
+
+
+def play(scene, seed):
+    """Run a scene, and return its `Harm`."""
+    day = Day(scene, seed)
+    with (
+        replaced(logging.root.manager, disable=logging.CRITICAL),
+        garbage_at_the_end(),
+        simulated_machine(day.scheduler, day.disks, day.rng, {}),
+        _commands_taking(scene.site.command_seconds, day.scheduler),
+    ):
+        main = day.loop.create_task(day.play())
+        day.scheduler.run(main.done)
+        return main.result()
+
+
+def _commands_taking(seconds, scheduler):
+    """An engine has one core for all its partitions, so its whole process is busy with a command."""
+    real_decide = intake.decide
+
+    def decide(*arguments):
+        process = scheduler.process
+        process.freeze(max(process.frozen_until, scheduler.now) + seconds)
+        return real_decide(*arguments)
+
+    return replaced(intake, decide=decide)
