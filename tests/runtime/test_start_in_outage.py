@@ -78,6 +78,15 @@ async def test_calls_wait_for_the_log_and_jobs_run_when_it_is_back(settings, pos
 
 
 @pytest.mark.usefixtures("patient")
+async def test_a_call_that_begins_in_the_outage_returns_its_output(settings, postgres_server):
+    async with AsyncExitStack() as stack:
+        async with refusing(postgres_server, settings.log):
+            client = await stack.enter_async_context(running(shop(settings), require_log=False))
+            calling = asyncio.create_task(client.call("work", timeout=SECONDS))
+        assert await calling == "done"
+
+
+@pytest.mark.usefixtures("patient")
 async def test_a_lifespan_that_fails_after_the_outage_stops_only_the_worker(
     settings, postgres_server, caplog
 ):

@@ -29,6 +29,11 @@ class Connecting:
         self._has_tried, self._is_over = asyncio.Event(), asyncio.Event()
 
     @property
+    def is_connected(self) -> bool:
+        """Whether the log has responded."""
+        return self._partitions > 0
+
+    @property
     def partitions(self) -> int:
         """The number of partitions. Raises `LogUnavailable` while it is unknown."""
         if not self._partitions:

@@ -111,6 +111,8 @@ class Dispatcher:
 
     async def watch(self, job_id: JobId, secret: str | None) -> WatchReply | None:
         """Wait until an engine says that a job has ended. None if it will not, as engines before 0.5.0."""
+        if isinstance(self._partitions, Connecting) and not self._partitions.is_connected:
+            return None
         command_id, reply_to = CommandId(new_id()), self.channel.client_id
         command = WatchJob(command_id=command_id, reply_to=reply_to, job_id=job_id, result_secret=secret)
         reply = await self.channel.watch(command_id, self._record(command, _queue_of(command)))
