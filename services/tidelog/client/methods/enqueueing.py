@@ -136,6 +136,8 @@ class EnqueueMethods(ClientBase):
         Jobs can have other jobs of the batch as parents, on any queue. Each generation of parents takes one
         round trip. Of several jobs with the same id only the first is enqueued.
 
+        A long list is sent no faster than the engines accept it, so other jobs do not wait for all of it.
+
         Args:
             jobs: what `handler.job(...)` returned, or `NewJob`s for jobs with options.
             atomic: write all jobs to the log in one transaction. At most 10,000 jobs and 16 MiB. It takes

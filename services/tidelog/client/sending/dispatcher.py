@@ -6,6 +6,7 @@ Every command that expects a reply goes through `Dispatcher._request`, alone or 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
@@ -28,8 +29,9 @@ from tidelog.client.errors import (
 )
 from tidelog.client.sending.connecting import Connecting
 from tidelog.client.sending.encoding import encoded_jobs
-from tidelog.client.sending.exchange import Channel, Request, in_chunks
+from tidelog.client.sending.exchange import UNPACED_COMMANDS, Channel, Request, in_chunks
 from tidelog.client.sending.many import Results, SendSpan, result_of, without_blocking
+from tidelog.client.sending.pace import interleaved
 from tidelog.client.sending.tracing import send_span
 from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.util.formatting import plural
@@ -252,6 +254,9 @@ class Dispatcher:
         """
         if isinstance(self._partitions, Connecting):
             timeout = await self._partitions.wait(timeout)
+        if len(commands) > UNPACED_COMMANDS and isinstance(commands[0], NewJob) and not atomic:
+            partition_of_queue = cache(self.partition)
+            commands = interleaved(commands, lambda each: partition_of_queue(_queue_of(each)))
         by_id = {_id_of(command): command for command in commands}
 
         def encode(command_id: CommandId) -> NewRecord:
