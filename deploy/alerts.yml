@@ -49,7 +49,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Workers lose the leases of more than 1 % of their jobs, which then run again"
-          description: "Look for workers that crash, handlers that block their process, and overloaded hosts."
+          description: "Look for workers that crash, handlers that block their process, overloaded hosts, and outages of the log."
           runbook: "docs/runbooks/jobs-do-not-run.md#workers-lose-their-leases"
 
       - alert: TidelogCommandsRejected
@@ -75,6 +75,15 @@ groups:
           description: "Run `tidelog doctor`, and check that `tidelog engine` runs."
           runbook: "docs/runbooks/engine-is-down.md"
 
+      - alert: TidelogEngineBehind
+        # After 30 s, enqueues time out by default. The range bridges the scrapes at which a busy engine has no value.
+        expr: max(max_over_time(tidelog_engine_behind_seconds[2m])) > 30
+        labels: {severity: warning}
+        annotations:
+          summary: "Commands have waited for an engine for {{ $value | humanizeDuration }}"
+          description: "New jobs and results of some queues wait behind them. Run `tidelog doctor --only lag`, and look for an import."
+          runbook: "docs/runbooks/engine-is-down.md#an-engine-is-far-behind"
+
       - alert: TidelogTransactionOpen
         # Kafka ends the transaction of a crashed engine sooner. The range is for producers that commit one long transaction
         # after the other.
@@ -82,7 +91,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A transaction has held back the readers of {{ $labels.topic }} for {{ $value | humanizeDuration }}"
-          description: "Jobs wait behind it, and running jobs lose their leases. Run `tidelog doctor --only lag` to see its producer."
+          description: "New jobs and results wait behind it. Run `tidelog doctor --only lag` to see its producer."
           runbook: "docs/runbooks/engine-is-down.md#a-transaction-stays-open"
 
       - alert: TidelogEngineMemoryHigh

@@ -145,3 +145,17 @@ def test_only_a_long_transaction_raises_an_alert(check, ages, fires) -> None:
 def test_a_missing_standby_raises_an_alert_only_if_it_outlasts_a_rollout(check) -> None:
     series = {"engine_partitions_without_standby": "1x20 0x9 1x70"}
     check("TidelogPartitionWithoutStandby", series, {20: [], 80: [], 95: ["{}"]})
+
+
+@pytest.mark.parametrize(
+    ("seconds", "fires"),
+    [
+        pytest.param("0 2 0 4 2 0 2 0x12", False, id="a busy engine"),
+        pytest.param("0x3 25 0x15", False, id="a burst"),
+        pytest.param("0x2 40+50x4 0x12", True, id="an import"),
+        pytest.param("0x2 40 90 stale 190 240 0x12", True, id="a scrape without a value"),
+    ],
+)
+def test_only_an_engine_that_is_far_behind_raises_an_alert(check, seconds, fires) -> None:
+    series = {'engine_behind_seconds{instance="0"}': "0x20", 'engine_behind_seconds{instance="1"}': seconds}
+    check("TidelogEngineBehind", series, {2: [], 5: ["{}"] * fires, 12: []})

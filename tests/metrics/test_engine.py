@@ -18,7 +18,7 @@ from tests.roles.engine.house import House, eventually
 
 from tidelog.core.state.limits import estimate_tokens
 from tidelog.log.port import Log
-from tidelog.metrics.definitions import COMMANDS_BEHIND
+from tidelog.metrics.definitions import COMMANDS_BEHIND, ENGINE_BEHIND
 from tidelog.metrics.serving import counting_unread, latest, reading
 from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog_events.wire import WireObject
@@ -191,6 +191,26 @@ async def test_a_backlog_is_measured_in_the_log(house: House) -> None:
             async with counting_unread(COMMANDS_BEHIND, house.log, house.topics, next_offsets):
                 await eventually(lambda: value("engine_commands_behind") is not None)
                 assert value("engine_commands_behind") == behind
+
+
+async def test_the_age_of_a_backlog_is_that_of_its_oldest_record(house: House, monkeypatch) -> None:
+    def age() -> float:
+        return value("engine_behind_seconds") or 0
+
+    monkeypatch.setattr("tidelog.metrics.serving._COUNT_SECONDS", 0.01)
+    async with house.running() as engine:
+        await house.ask(enqueue("mail/1", command_id="1"))
+        behind_second = engine.next_offsets
+        offsets = dict.fromkeys(behind_second, 0)
+        async with counting_unread(COMMANDS_BEHIND, house.log, house.topics, offsets.copy, ENGINE_BEHIND):
+            await eventually(lambda: age() > 0.5)
+            await house.ask(enqueue("mail/2", command_id="2"))
+            await eventually(lambda: value("engine_commands_behind") == 2)
+            assert age() > 0.5
+            offsets.update(behind_second)
+            await eventually(lambda: 0 < age() < 0.5)
+            offsets.update(engine.next_offsets)
+            await eventually(lambda: value("engine_behind_seconds") == 0)
 
 
 async def test_ticks_and_dropped_jobs_are_counted(house: House) -> None:

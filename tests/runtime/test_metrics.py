@@ -42,8 +42,8 @@ def test_each_process_serves_the_metrics_of_its_roles(installation: Installation
         assert read(up)["observer_running"] == 2
         assert read(workers)["messaging_client_consumed_messages_total"] == 3
         assert (read(up)["engine_partitions"], read(up)["job_wait_seconds_count"]) == (3, 3)
-        backlogs = ("engine_commands_behind", "projection_behind_events")
-        wait_until(lambda: [read(up).get(name) for name in backlogs] == [0, 0])
+        backlogs = ("engine_commands_behind", "engine_behind_seconds", "projection_behind_events")
+        wait_until(lambda: [read(up).get(name) for name in backlogs] == [0, 0, 0])
 
         # The totals of a process that dies are kept. What it had at the moment is not.
         installation.enqueue("exit", "naps/exit")

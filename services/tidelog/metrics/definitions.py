@@ -111,7 +111,10 @@ COMMANDS = _define("counter", "engine_commands_total", "Commands and messages th
 COMMANDS_BEHIND = _define(
     "gauge",
     "engine_commands_behind",
-    "Commands and messages that wait for a decision. On Kafka this is an upper bound.",
+    "Records of commands and messages that wait for a decision. One record may have up to 1,000 commands.",
+)
+ENGINE_BEHIND = _define(
+    "gauge", "engine_behind_seconds", "How long the oldest command or message has waited for a decision."
 )
 OPEN_TRANSACTION = _define(
     "gauge",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache
@@ -144,16 +145,43 @@ class Limited(Generic[M]):
         return known
 
 
+class _UnreadEnds:
+    """When each end of a partition that a role has not reached was first seen.
+
+    The times of the records would not do, since they come from the clocks of their producers.
+    """
+
+    def __init__(self) -> None:
+        self._seen: dict[TopicPartition, deque[tuple[int, float]]] = {}
+
+    def update(
+        self, ends: Mapping[TopicPartition, int], offsets: Mapping[TopicPartition, int], now: float
+    ) -> None:
+        self._seen = {tp: self._seen.get(tp, deque()) for tp in offsets}
+        for tp, seen in self._seen.items():
+            seen.append((ends.get(tp, 0), now))
+            while seen and seen[0][0] <= offsets[tp]:
+                seen.popleft()
+
+    def longest_wait(self, now: float) -> float:
+        return max((now - seen[0][1] for seen in self._seen.values() if seen), default=0.0)
+
+
 @asynccontextmanager
 async def counting_unread(
-    definition: Definition, log: Log, topics: Topics, next_offsets: Callable[[], Mapping[TopicPartition, int]]
+    definition: Definition,
+    log: Log,
+    topics: Topics,
+    next_offsets: Callable[[], Mapping[TopicPartition, int]],
+    age: Definition | None = None,
 ) -> AsyncIterator[None]:
     """Serve how many records of the log a role has not read yet, even behind an open transaction.
 
     They are counted in the background, because an application may collect on the event loop of its routes.
-    While the log does not respond, there is no value.
+    While the log does not respond, there is no value. `age` gets the seconds that the oldest one has waited.
     """
-    latest_count = 0, -inf
+    latest_count = 0, 0.0, -inf
+    unread_ends = _UnreadEnds()
 
     async def keep_counting() -> None:
         nonlocal latest_count
@@ -164,13 +192,19 @@ async def counting_unread(
                     await log_responds(log, topics)
                 found = await gather(log.end_offset(source, Isolation.UNCOMMITTED) for source in sources)
                 ends = dict(zip(sources, found, strict=True))
-                latest_count = sum(max(ends.get(tp, 0) - at, 0) for tp, at in next_offsets().items()), began
+                offsets = next_offsets()
+                now = time.monotonic()
+                unread_ends.update(ends, offsets, now)
+                count = sum(max(ends.get(tp, 0) - at, 0) for tp, at in offsets.items())
+                latest_count = count, unread_ends.longest_wait(now), began
             await asyncio.sleep(_COUNT_SECONDS)
 
     def read() -> Iterator[Reading]:
-        count, counted_at = latest_count
+        count, seconds, counted_at = latest_count
         if time.monotonic() - counted_at < _STALE_SECONDS:
             yield definition, (), count
+            if age is not None:
+                yield age, (), seconds
 
     with reading(read):
         async with meanwhile(keep_counting()):
