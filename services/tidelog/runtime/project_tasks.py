@@ -17,7 +17,7 @@ _RETRY_SECONDS: Final = (0.5, 5.0)
 """The first and the longest pause before the next try."""
 
 
-class _State(Enum):
+class _Loading(Enum):
     UNTRIED = auto()
     WAITING = auto()
     """The database has failed a query of a module, so `load` tries again."""
@@ -35,32 +35,32 @@ class ProjectTasks:
 
     def __init__(self, app: App) -> None:
         self._app = app
-        self._state = _State.UNTRIED
+        self._state = _Loading.UNTRIED
         self._backoff = Backoff(*_RETRY_SECONDS)
         self.problem: str | None = None
 
     @property
     def is_waiting(self) -> bool:
         """Whether some of them are missing until the database answers."""
-        return self._state is _State.WAITING
+        return self._state is _Loading.WAITING
 
     async def load(self) -> None:
         """Try to load them. A failure is only logged, because the application's own handlers still work."""
         project = current_project()
-        if project is None or self._state in {_State.LOADED, _State.BROKEN}:
+        if project is None or self._state in {_Loading.LOADED, _Loading.BROKEN}:
             return
         try:
             await asyncio.to_thread(project.complete, self._app)
         except ProjectDatabaseFailed as error:
-            self._state = _State.WAITING
+            self._state = _Loading.WAITING
             self.problem = str(error)
             _logger.log(self._backoff.log_level, "%s", error)
         except Exception:
-            self._state = _State.BROKEN
+            self._state = _Loading.BROKEN
             self.problem = "Tidelog cannot load all tasks and jobs of the project, so some will not run."
             _logger.exception(self.problem)
         else:
-            self._state = _State.LOADED
+            self._state = _Loading.LOADED
             self.problem = None
 
     async def wait_for_database(self, stop: asyncio.Event) -> None:
