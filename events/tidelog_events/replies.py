@@ -210,7 +210,8 @@ class ClaimReply(Reply):
 
     If `more_due` is true, another claim would be granted jobs immediately. If `needs_policies` is true, the
     engine does not know the claim's `policies_id`: claim again, with the `policies`. If `held_back` is
-    true, jobs are due, but a limit of the queue has let the claim get none.
+    true, jobs are due, but a limit of the queue has let the claim get none. A reply with jobs has
+    `log_renews` as in `Hello`.
     """
 
     jobs: tuple[Grant, ...]
@@ -219,6 +220,7 @@ class ClaimReply(Reply):
     needs_policies: Literal[True] | None = None
     more: Literal[True] | None = None
     held_back: Literal[True] | None = None
+    log_renews: Literal[True] | None = None
 
 
 class LeaseResult(Message):
@@ -264,12 +266,15 @@ class Hello(Message, tag_field="type", omit_defaults=True):
 
     Attributes:
         position: the offset in `commands` at which the engine continues. It replies to claims from there on.
+        log_renews: true if a heartbeat or a report that the log stores within its lease counts, however late
+            this engine reads it.
     """
 
     TYPE = "hello"
 
     partition: Partition
     position: int | None = None
+    log_renews: Literal[True] | None = None
 
 
 AnyReply: TypeAlias = Reply | CancelRequestedPush | Hello

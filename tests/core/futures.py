@@ -59,6 +59,7 @@ def first_difference(restored: PartitionState, living: PartitionState) -> str | 
 
 
 def _outputs(state: PartitionState, now: Instant) -> Iterator[object]:
+    state.read_until = None
     state.has_backlog, state.now, state.decision_bytes = False, now, NO_LIMIT
     for decision in _decisions(state):
         yield from decision.outputs

@@ -143,6 +143,7 @@ class LogChecker:
         repairs: what failures keep. The checkers of all partitions share it.
         has_late_timers: whether commands may come between timers that are due, because so many are.
         cuts_cascades: whether dependents may be resolved in a later decision than the end of their parent.
+        lease_lateness: for how many microseconds a lease may outlast its end while the engine reads the log.
         paused: when the pause of each paused queue ends by itself.
         key_buckets: by queue and key. That of None is the bucket of each key that has not started a job.
         served: for each queue with fair turns, the last lease of each key that it remembers.
@@ -157,6 +158,7 @@ class LogChecker:
     repairs: RepairChecker | None = None
     has_late_timers: bool = False
     cuts_cascades: bool = False
+    lease_lateness: float = 0
     jobs: dict[JobId, LoggedJob] = field(default_factory=dict)
     paused: dict[QueueName, Instant | None] = field(default_factory=dict)
     limits: dict[QueueName, int | None] = field(default_factory=dict)
@@ -389,7 +391,10 @@ class LogChecker:
             and getattr(event, "worker_id", None) is None
         )
         if record.state is JobState.LEASED and record.lease_expiry is not None and not may_come_between:
-            assert (record.lease_expiry <= event.at) is isinstance(event, LeaseExpired), "leases expire"
+            if isinstance(event, LeaseExpired):
+                assert record.lease_expiry <= event.at, "leases do not expire early"
+            else:
+                assert event.at < record.lease_expiry + self.lease_lateness, "leases expire"
         if isinstance(event, JobTransition):
             assert (record.state, event.state) in LEGAL_TRANSITIONS, f"{record.state} to {event.state}"
             assert event.ordinal == job.ordinal + 1, "ordinals have no gaps"

@@ -40,6 +40,10 @@ async def inject(installation, injection):
         case Fault.REBALANCES:
             for _ in range(_REBALANCES):
                 installation.loop.call_later(installation.rng.uniform(0, seconds), _rebalance, installation)
+        case Fault.ENGINES_AWAY:
+            kill_engines(installation, seconds)
+        case Fault.FLOOD:
+            flood(installation, seconds)
         case Fault.IDLE:
             conditions.occurred.add(fault)
             await asyncio.sleep(seconds)
@@ -69,6 +73,18 @@ def clean_log(installation):
     )
     store.set_retention(TOPICS.links, None if has_unread_links else WEEK)
     store.clean()
+
+
+def kill_engines(installation, seconds):
+    installation.conditions.occurred.add(Fault.ENGINES_AWAY)
+    for engine in list(installation.engines):
+        installation.kill(engine, seconds)
+
+
+def flood(installation, seconds):
+    installation.conditions.occurred.add(Fault.FLOOD)
+    for partition in range(installation.setup.partitions):
+        installation.network.flood(TopicPartition(TOPICS.commands, partition), seconds)
 
 
 def _crash(installation, host, seconds, fault_of_store=None):

@@ -42,6 +42,8 @@ _REPLY_PARTITIONS = 4
 _RESTART_SECONDS = 2.0
 _SLOWEST_ANSWER_SECONDS = 31.0
 """A slow log takes a second, and a zombie is frozen for up to 30."""
+_LEASE_LATENESS = from_seconds(1.25)
+"""Without faults, an engine asks where the log ends within the second for which a disk may stall it."""
 # Idle processes look around less often than by default. Otherwise that would be most of the work.
 _ENGINE = EngineSettings(poll=1.0)
 _IDLE_SECONDS = 20.0
@@ -103,6 +105,7 @@ class Installation:
         )
         for fold in self.ledger.folds:
             fold.checker.cuts_cascades = cuts_decisions
+            fold.checker.lease_lateness = inf if plan.injections else _LEASE_LATENESS
         self.hosts = {name: Host(name) for name in setup.hosts}
         self.processes, self.engines, self._stops = {}, {}, {}
         self.busy = set()

@@ -52,6 +52,8 @@ class Invariant(StrEnum):
     """The torture's audit: leases, handlers, steps, calls, undos, parents, limits, ticks and deliveries."""
     CONTRACT = "contract"
     """Each event follows the rules of the contract, as the checker of the core's tests knows them."""
+    FENCE = "fence"
+    """No job expires or is granted while an earlier attempt may rightly believe that it holds the lease."""
     TAKEOVER = "takeover"
     """The state after each takeover, and at the end, equals a fold of the whole log."""
     FUTURE = "future"
@@ -161,6 +163,7 @@ class Ledger:
             tick=TICK_SECONDS * SECOND,
             skew=skew + lag,  # a partition that lags behind the server's clock ends no wait early
             margin=inf,
+            lateness=inf,  # a suspension may last a week
         )
         repairs = RepairChecker(retention, skew + lag) if retention.keeps_for_repair else None
         self.folds = [

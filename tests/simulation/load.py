@@ -466,6 +466,19 @@ async def killer(actor):
     await actor.enqueue(*jobs)
 
 
+async def long_jobs(actor):
+    """Plain and durable jobs that outlast a short lease."""
+    rng = actor.rng
+    await actor.enqueue(
+        *(
+            actor.job(Kind.ASYNC, rng.choice(["work", "progress"]), queue=queue, seconds=seconds)
+            for queue in rng.choices(actor.queues, k=2)
+            for seconds in (rng.uniform(1, 6), rng.uniform(6, 15))
+        )
+    )
+    await strict_job(actor)
+
+
 async def changed_line(actor):
     """A job stops its key. An operator skips and requeues it, so it is behind jobs that came later."""
     key = actor.key("line")
@@ -554,7 +567,7 @@ ACTIONS = {
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
-        *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga),
+        *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
     )
 }
 

@@ -22,8 +22,10 @@ from tidelog.log.port import (
     TRANSACTION_SECONDS,
     Isolation,
     LogUnavailable,
+    NewRecord,
     OutcomeUnknown,
     Producer,
+    TopicPartition,
     Writer,
 )
 from tidelog_events.instants import from_seconds
@@ -33,6 +35,9 @@ _AT_ONCE_SECONDS = 0.002
 """A faster response gets no timer, which saves the scheduler a step."""
 _LATE_SECONDS = 20.0
 """The longest delay of a command, a commit or a reply that comes late."""
+_FILLER = b'{"type":"heartbeat","worker_id":"flood","leases":[]}'
+_FILLER_SECONDS = 0.5
+"""A filler stands for the thousands of commands that an engine decides in this time."""
 
 
 @dataclass(slots=True)
@@ -46,6 +51,7 @@ class Network:
         on_commit: gets the records of each append, at the moment at which it is committed.
         clock: the clock of the servers. As in Kafka, a log with markers does not tell it.
         members: those of all consumer groups.
+        flood_ends: the offset before which each partition is slow to read.
     """
 
     store: MemoryStore
@@ -56,6 +62,12 @@ class Network:
     on_commit: object = lambda _: None
     clock: object = time.time
     members: list[Member] = field(default_factory=list)
+    flood_ends: dict[TopicPartition, int] = field(default_factory=dict)
+
+    def flood(self, tp, seconds):
+        """Append commands that take some seconds to read."""
+        self.append([NewRecord(*tp, None, _FILLER)] * round(seconds / _FILLER_SECONDS))
+        self.flood_ends[tp] = self.store.bounds(tp, Isolation.UNCOMMITTED)[1]
 
     def lateness(self):
         return self.conditions.rng.random() ** 2 * _LATE_SECONDS
@@ -241,6 +253,9 @@ class _Reader(MemoryReader):
     async def _take(self, max_records):
         connection = self._connection
         max_records = min(max_records, connection.network.max_read)
+        if any(self._positions.get(tp, end) < end for tp, end in connection.network.flood_ends.items()):
+            await asyncio.sleep(_FILLER_SECONDS)
+            max_records = 1
         if connection.network.conditions.are_calm:
             return await super()._take(max_records)
         if any(map(connection.seconds_left, (Fault.LOG_AWAY, Fault.LOG_SILENT, Fault.LOG_SLOW))):

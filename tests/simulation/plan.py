@@ -15,6 +15,7 @@ YEAR = 365 * 24 * HOUR
 _OF_CLOCKS = (Fault.CLOCK_JUMP, Fault.CLOCK_SKEW)
 _OF_ENGINES = {Fault.STORE_LOST, Fault.STORE_OLD, Fault.STORE_DAMAGED, Fault.QUIET}
 _OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, *_OF_CLOCKS, *_OF_ENGINES}
+_DELAYS_OF_ENGINES = (Fault.ENGINES_AWAY, Fault.FLOOD)
 _AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
@@ -25,6 +26,10 @@ _STRICT_FAULTS = [
     *[(None, Fault.CRASH_AFTER_STEP)] * 5,
     *[("engine-0", fault) for fault in (Fault.CRASH, Fault.ZOMBIE, Fault.UNKNOWN_OUTCOME)],
     *[(None, fault) for fault in (Fault.LOST_REPLIES, Fault.DELAYED_REPLIES, Fault.REPEATED_COMMANDS)],
+]
+_TROUBLES_OF_LEASES = [
+    *(Fault.CRASH, Fault.ZOMBIE, Fault.REFUSED_APPENDS, Fault.LOG_SILENT),
+    *(Fault.LOST_COMMANDS, Fault.DELAYED_COMMANDS, Fault.LOST_REPLIES),
 ]
 _BAD_CONNECTIONS = [
     *[("client-0", Fault.UNCONFIRMED_APPENDS)] * 2,
@@ -132,12 +137,14 @@ def plan_of(seed, size=1):
     dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
     in four gets a backlog for workers that prefetch. In one of four, most hosts have wrong clocks. One in 32
     has nothing but a job that kills its worker, and that job's neighbours. Half of the others get sagas.
-    One in eight has many queues, and half of those have no fault.
+    One in eight has many queues, and half of those have no fault. In one of six, long jobs meet engines that
+    are away or far behind.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog", "killer", "saga")]
+    special = (*_STRICT_ACTIONS, "backlog", "killer", "saga", "long_jobs")
+    names = [name for name in ACTIONS if name not in special]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)
@@ -148,7 +155,8 @@ def plan_of(seed, size=1):
         Action(rng.choice(times), name, number)
         for number, name in enumerate(rng.choices(names, weights, k=actions * size))
     ]
-    faults = rng.choices(list(Fault), [_WEIGHTS.get(fault, 1) for fault in Fault], k=rng.randint(1, 5))
+    kinds = [fault for fault in Fault if fault not in _DELAYS_OF_ENGINES]
+    faults = rng.choices(kinds, [_WEIGHTS.get(fault, 1) for fault in kinds], k=rng.randint(1, 5))
     for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
         at = max(rng.choice(times) - rng.choice([0.0, 0.01, rng.random()]), 0.0)
         steps += _injections(rng, setup, fault, round(at, 2))
@@ -176,6 +184,9 @@ def plan_of(seed, size=1):
         setup.queues, setup.concurrency = rng.choice([8, 30]), rng.choice([1, 2, 8])
         if rng.random() < 0.5:
             steps = [step for step in steps if isinstance(step, Action)]
+    if rng.random() < 1 / 6:
+        setup.lease = 8.0
+        steps += _late_engines(rng, rng.choice(times), (actions + 5) * size + 3)
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -253,6 +264,17 @@ def _strict_job(rng, at, number, actions=_STRICT_ACTIONS):
         host, fault = rng.choice(_STRICT_FAULTS)
         begin = at if host is None else round(at + 2 * rng.random() ** 3, 2)
         yield Injection(begin, fault, host, rng.choice([1.0, 2.0, 13.0]), rng.randint(1, 80))
+
+
+def _late_engines(rng, at, number):
+    """While the engines are late, the worker may get a trouble of its own."""
+    yield Action(at, "long_jobs", number)
+    begin = round(at + rng.uniform(0.1, 3), 2)
+    yield Injection(begin, rng.choice(_DELAYS_OF_ENGINES), None, rng.choice([5.0, 13.0, 30.0]), 0)
+    if rng.random() < 0.5:
+        fault = rng.choice(_TROUBLES_OF_LEASES)
+        seconds = rng.choice([2.0, 5.0, 13.0])
+        yield Injection(round(begin + rng.uniform(0, 8), 2), fault, "worker-0", seconds, rng.randint(1, 20))
 
 
 def _bad_connection(rng, seconds, number):

@@ -16,6 +16,7 @@ from random import Random
 
 from tests.simulation import faults, jobs
 from tests.simulation.conditions import Fault
+from tests.simulation.fence import Fence
 from tests.simulation.installation import TOPICS, Installation, queue_names
 from tests.simulation.ledger import Invariant
 from tests.simulation.load import ACTIONS, ask_partition, tidy_up
@@ -101,6 +102,7 @@ class _Run(logging.Handler):
         self._rng = Random(plan.seed)  # noqa: S311 - not for cryptography
         self._checked_after = set()
         self._slots = FreeSlots(plan, installation, self._current_states)
+        self._fence = Fence(plan, installation, self._slots.drivers)
         installation.network.on_commit = self._on_commit
 
     def run(self):
@@ -279,6 +281,7 @@ class _Run(logging.Handler):
         term = await self._real_take_over(*args)
         if self._installation.network.store.is_newest(term.writer.fence):  # or it can never commit
             self._takeovers += 1
+            self._fence.note_takeover()
             self._from_copies += has_copy
             state = term.state
             previous, self._owners[state.partition] = self._owners.get(state.partition), state
@@ -339,7 +342,9 @@ class _Run(logging.Handler):
         if events := [record for record in records if record.topic == TOPICS.transitions]:
             partition = events[0].partition
             if not self._ledger.violations:
-                self._rehearse_takeover(partition, self._ledger.folds[partition].events[-len(events) :])
+                committed = self._ledger.folds[partition].events[-len(events) :]
+                self._fence.check(committed)
+                self._rehearse_takeover(partition, committed)
         if self._installation.conditions.seconds_left(Fault.COMPACTION, None):
             faults.clean_log(self._installation)
 

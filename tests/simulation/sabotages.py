@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace
+from math import inf
 
 from msgspec import structs
 from tests.log.memory import MemoryStore
@@ -33,6 +34,7 @@ from tidelog.handler.durable.strict.waves import Waves
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.copies import CopyKeeper
+from tidelog.roles.engine.lease_time import LeaseTime
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
@@ -171,6 +173,17 @@ def takeover_forgets_lease_timers(real, state):
     real(state)
     for job in state.jobs.values():
         state.lease_timers.set(job.timer_key, None)
+
+
+@_sabotage(LeaseTime, "commands_decided", {Invariant.FENCE})
+def leases_expire_ahead_of_the_log(real, lease_time, _offset):
+    real(lease_time, inf)
+
+
+@_sabotage(Driver, "_end_append", {Invariant.FENCE})
+def worker_trusts_an_append_that_is_not_confirmed(real, driver, event, now):
+    real(driver, event, now)
+    driver._attempts.renew_by_log(event.command_ids, now)  # noqa: SLF001
 
 
 @_sabotage(dependencies, "_notify_remote_dependent", {Invariant.LIVENESS})

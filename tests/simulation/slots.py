@@ -17,20 +17,23 @@ class FreeSlots:
     """Compares the queues with the workers, between the steps of a run. It takes no step of its own.
 
     It checks only plans without faults, because a lost command may take 45 s to be repeated.
+
+    Attributes:
+        drivers: by process.
     """
 
     def __init__(self, plan, installation, current_states):
         self._installation = installation
         self._current_states = current_states
         self._sample_at = float("inf") if plan.injections else 0.0
-        self._drivers = {}
+        self.drivers = {}
         self._since = {}
 
     def noting_drivers(self):
         real = Driver.take_commands
 
         def take_commands(driver):
-            self._drivers[self._installation.scheduler.process] = driver
+            self.drivers[self._installation.scheduler.process] = driver
             return real(driver)
 
         return replaced(Driver, take_commands=take_commands)
@@ -43,7 +46,7 @@ class FreeSlots:
         self._sample_at = now + _SAMPLE_SECONDS
         free = [
             (process.host.name, driver._attempts.started)  # noqa: SLF001
-            for process, driver in self._drivers.items()
+            for process, driver in self.drivers.items()
             if process.is_alive and not (driver.is_full or driver.is_draining or driver._suspects.chosen)  # noqa: SLF001
         ]
         self._since = {

@@ -63,6 +63,7 @@ class Audit:
         tick: the time between two ticks of each schedule.
         skew: how much the clocks of two hosts may differ.
         margin: how much longer than its retention a job is remembered. Its children are checked later.
+        lateness: for how long the engines may leave a command unread. A lease outlasts its end meanwhile.
 
     Attributes:
         problems: the first thousand broken rules.
@@ -82,6 +83,7 @@ class Audit:
         tick: Micros = Micros(SECOND),
         skew: Micros = Micros(0),
         margin: float = _PARENT_MARGIN,
+        lateness: float = 5 * 60 * SECOND,
     ) -> None:
         self.problems: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -94,6 +96,7 @@ class Audit:
         self._tick = tick
         self._skew = skew
         self._margin = margin
+        self._lateness = lateness
         self._handlers = handlers
         self._observers = observers
         self._calls = CallAudit()
@@ -302,7 +305,7 @@ class Audit:
 
     def _check_job(self, job_id: JobId) -> History:
         history = History(job_id, self._events[job_id])
-        self._report(history.check())
+        self._report(history.check(self._lateness))
         expected = _expected_end(history)
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])

@@ -70,12 +70,13 @@ class History:
     def state(self) -> JobState:
         return self.events[-1].state
 
-    def check(self) -> Iterator[str]:
-        """Find wrong steps and leases, and fill in `leases`."""
+    def check(self, lateness: float) -> Iterator[str]:
+        """Find wrong steps and leases, and fill in `leases`. `lateness` is as in `Audit`."""
         state: JobState | None = None
         ordinal = attempt = 0
         for event in self.events:
-            for problem in (*_check_step(event, state, ordinal, attempt), *self._check_lease(event, state)):
+            wrong_steps = _check_step(event, state, ordinal, attempt)
+            for problem in (*wrong_steps, *self._check_lease(event, state, lateness)):
                 yield f"{self.job_id}, {event.TYPE} at {event.partition}:{event.sequence}: {problem}"
             ordinal += isinstance(event, JobTransition)
             state, attempt = event.state, event.attempt
@@ -99,7 +100,7 @@ class History:
             yield History(self.job_id, events, leases), own, kept
             kept = [*kept, *(event.name for event in events if isinstance(event, StepRecorded))]
 
-    def _check_lease(self, event: JobEvent, state: JobState | None) -> Iterator[str]:
+    def _check_lease(self, event: JobEvent, state: JobState | None, lateness: float) -> Iterator[str]:
         lease = self.leases[-1] if self.leases else None
         is_valid = lease is not None and not lease.ended_by
         if isinstance(event, Leased):
@@ -128,7 +129,7 @@ class History:
         if isinstance(event, LeaseExpired):
             if event.at < lease.expiry:
                 yield "the lease expired too early"
-        elif worker_id is not None and event.at >= lease.expiry:
+        elif worker_id is not None and event.at >= lease.expiry + lateness:
             yield "the lease had expired"
         if isinstance(event, LeaseRenewed):
             lease.expiry = event.lease_expiry

@@ -83,7 +83,7 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
     for job in jobs[: command.max_jobs + command.prefetch or None]:
-        if job.lease_expiry is None or job.lease_expiry <= decision.now:
+        if job.lease_expiry is None or job.lease_expiry <= decision.state.lease_time:
             continue  # it has expired, but its timer has not fired yet
         if job.lease_expiry < expiry:
             renew(decision, job, command, expiry)
@@ -271,4 +271,6 @@ def _reply(
     fields = {"next_due": next_due, "more_due": is_due or None, "needs_policies": needs_policies or None}
     if not (grants or is_due) and queue.has_unpaused_due_jobs(decision.now):
         fields["held_back"] = True
+    if grants and decision.state.read_until is not None:
+        fields["log_renews"] = True
     decision.reply_in_parts(command, ClaimReply, "jobs", grants, **fields)

@@ -31,7 +31,7 @@ def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow | StepComm
         or job.attempt != row.attempt
         or (row.lease is not None and row.lease != job.lease)
         or job.lease_expiry is None
-        or job.lease_expiry <= decision.now
+        or job.lease_expiry <= decision.state.lease_time
     ):
         return None
     return job
@@ -83,7 +83,8 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
 
 def expire_leases(decision: Decision, limit: int) -> None:
     """Expire overdue leases. Their jobs are retried after a delay, or dead-lettered if no attempt is left."""
-    for _, job_id in decision.one_part(decision.state.lease_timers.each_due(decision.now, limit)):
+    state = decision.state
+    for _, job_id in decision.one_part(state.lease_timers.each_due(state.lease_time, limit)):
         job = decision.take(job_id)
         if job.lease_owner is None:
             raise ValueError(f"the lease of {job.job_id} has expired, but has no owner")

@@ -137,8 +137,15 @@ class PartitionState:
         self.has_backlog = False
         """Whether the log has commands from before a takeover. A signal may be among them, so none times out
         before they are decided."""
+        self.read_until: Instant | None = None
+        """All commands that the log had at this time are decided. None if commands never wait in a log."""
         self.failed: Counter[tuple[QueueName, JobState]] = Counter()
         """The number of DeadLettered and Quarantined jobs of each queue, archived or not."""
+
+    @property
+    def lease_time(self) -> Instant:
+        """Leases that end by this time have expired. For the others, a heartbeat may wait in the log."""
+        return self.now if self.read_until is None else self.read_until
 
     @property
     def tables(self) -> tuple[Table[Any, Any], ...]:
@@ -233,12 +240,10 @@ class PartitionState:
                 yield tick
         # Sorted, since every deadline is the same time ahead when it is set.
         yield from islice(self.deadlines.values(), 1)
-        for timers in (
-            self.lease_timers,
-            self.deadline_timers,
-            self.parking.wait_timers,
-            self.parking.queue_timers,
-        ):
+        lease_end = self.lease_timers.first()
+        if lease_end is not None and (self.read_until is None or lease_end <= self.read_until):
+            yield lease_end
+        for timers in (self.deadline_timers, self.parking.wait_timers, self.parking.queue_timers):
             first = timers.first()
             if first is not None:
                 yield first

@@ -155,11 +155,15 @@ Action: TypeAlias = Start | Stop | StopUnstarted | Extend
 
 
 class Outgoing(Struct, frozen=True):
-    """A command to send. `queue` is the key of its record."""
+    """A command to send. `queue` is the key of its record.
+
+    With `is_durable`, the log must confirm it only once it survives a crash, which may wait for a disk.
+    """
 
     queue: QueueName
     command_id: CommandId
     command: Claim | Heartbeat | Report
+    is_durable: bool = False
 
 
 class EngineNotes(Protocol):

@@ -53,7 +53,7 @@ async def test_a_job_that_loses_its_lease_does_not_stop_the_call(installation, m
     def refuse_first(self, reply):
         found = complete(self, reply)
         for lease, answer, sent_at in found:
-            is_first = has_begun.is_set() and lease.grant.job_id == contexts[0].job_id
+            is_first = has_begun.is_set() and lease.job_id == contexts[0].job_id
             yield lease, replace(answer, renewed=answer.renewed and not is_first), sent_at
 
     complete = Heartbeats.complete

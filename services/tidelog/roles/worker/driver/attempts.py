@@ -6,6 +6,7 @@ not reported, since the job may run elsewhere.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import inf
 from typing import assert_never
 
@@ -14,7 +15,7 @@ from tidelog.handler.readers import ReadCursor, ReadNotes, ReadProgress
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver.leases import Heartbeats, HeldLease, Phase
-from tidelog.roles.worker.driver.reports import ReportedRow, Reports
+from tidelog.roles.worker.driver.reports import ReportedRow, Reports, UnconfirmedRow
 from tidelog.roles.worker.driver_port import (
     SHUTDOWN_CANCEL_SECONDS,
     Action,
@@ -31,12 +32,14 @@ from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_leas
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.util.formatting import first_few
 from tidelog_events.commands import Failure, Outcome, Success
-from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
+from tidelog_events.identity import CommandId, JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant, from_seconds
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
 
 CANCEL_SECONDS = 5.0
 """How long a handler may take to stop after its timeout, before the attempt fails without it."""
+_MIN_SHARE_LEFT = 0.05
+"""A job that arrives with less of its lease left does not start, since its heartbeat might come too late."""
 _BLOCKED_SECONDS = 60.0
 """If one handler hangs and another one has not started after this time, the event loop counts as blocked."""
 
@@ -129,12 +132,12 @@ class Attempts:
         if older is not None and older.phase is not Phase.CLOSED:
             self._lose(older, "the job was granted again")
         valid_until = requested_at + self._lease_seconds
-        if valid_until <= now:
-            # A takeover may have delayed the claim. Then the engine's lease is still valid, and if the worker
-            # let it expire, the attempt would count.
+        if valid_until - now < _MIN_SHARE_LEFT * self._lease_seconds:
+            # A takeover or a backlog may have delayed the claim. Then the engine's lease is still valid, and
+            # if the worker let it expire, the attempt would count.
             logger.warning(
-                "Returned job %s (%s) to its queue: it arrived after its lease may have expired. The attempt "
-                "is not charged.",
+                "Returned job %s (%s) to its queue: it arrived after its lease may have expired, or just "
+                "before. The attempt is not charged.",
                 grant.job_id,
                 grant.wire_name,
                 extra=job_fields(grant),
@@ -148,6 +151,7 @@ class Attempts:
             received_at=now,
             requested_at=requested_at,
             valid_until=valid_until,
+            answered_until=valid_until,
         )
         self._newest[grant.job_id] = key
         self._schedule_check(lease)
@@ -222,15 +226,39 @@ class Attempts:
 
     def renew(self, reply: HeartbeatReply) -> None:
         """Take the reply to a heartbeat."""
-        for lease, answer, sent_at in self._heartbeats.complete(reply):
+        for key, answer, sent_at in self._heartbeats.complete(reply):
+            lease = self._held.get(key)
+            if lease is None:
+                continue
             if answer.renewed:
-                expiry = lease.renew(sent_at, self._lease_seconds)
-                if lease.occupies_slot:
-                    self._actions.append(Extend(lease.key, expiry))
+                lease.answered_until = max(lease.answered_until, sent_at + self._lease_seconds)
+                self._extend(lease, sent_at)
                 if answer.cancel_requested:
                     self.cancel(lease.key)
             elif lease.phase is Phase.RUNNING:
                 self._lose(lease, "the engine did not renew it")
+
+    def renew_by_log(self, command_ids: Iterable[CommandId], now: float) -> None:
+        """The log has stored these commands durably. Their heartbeats renew the leases that still hold."""
+        for heartbeat in self._heartbeats.unanswered(command_ids):
+            if heartbeat.partition in self._heartbeats.log_renews:
+                for lease in map(self._held.get, heartbeat.leases):
+                    if lease is not None and lease.phase is not Phase.CLOSED and now < lease.valid_until:
+                        self._extend(lease, heartbeat.sent_at)
+
+    def note_engine(self, partition: Partition, *, log_renews: bool) -> None:
+        """Note whether a partition's engine reads the log before it expires a lease.
+
+        If it does not, the leases last only as long as an engine has confirmed.
+        """
+        if log_renews:
+            self._heartbeats.log_renews.add(partition)
+        elif partition in self._heartbeats.log_renews:
+            self._heartbeats.log_renews.remove(partition)
+            for lease in self._held.values():
+                if lease.partition == partition:
+                    lease.valid_until = lease.answered_until
+                    self._schedule_check(lease)
 
     def confirm(self, row: ReportedRow, now: float) -> None:
         """Take an engine's result for an outcome."""
@@ -310,23 +338,44 @@ class Attempts:
                     due=None if isinstance(row, Success) else BY_POLICY,
                 )
 
-    def give_up(self, outcome: Outcome) -> None:
-        """No engine has confirmed an outcome in time."""
+    def give_up(self, row: UnconfirmedRow, now: float) -> None:
+        """Stop waiting for an engine to confirm an outcome."""
+        outcome = row.outcome
         lease = self._held.get(_key(outcome))
-        logger.error(
-            "The outcome of job %s, attempt %d (%s), was not confirmed before its lease expired, so the "
-            "job may run again. Either this process stalled, or no engine serves the queue: see "
-            "`tidelog doctor`.",
-            outcome.job_id,
-            outcome.attempt,
-            outcome.TYPE,
-            extra=job_fields(outcome if lease is None else lease.grant),
-        )
+        fields = job_fields(outcome if lease is None else lease.grant)
+        log_renews = partition_of(queue_of(outcome.job_id), self._partitions) in self._heartbeats.log_renews
+        has_lapsed = lease is not None and lease.valid_until <= now
+        if row.is_stored and log_renews and not has_lapsed:
+            logger.warning(
+                "The outcome of job %s, attempt %d (%s), waits in the log, and counts once an engine reads "
+                "it. The queue's engine is far behind, or none runs: see `tidelog doctor`.",
+                outcome.job_id,
+                outcome.attempt,
+                outcome.TYPE,
+                extra=fields,
+            )
+        else:
+            logger.error(
+                "The outcome of job %s, attempt %d (%s), was not confirmed before its lease expired, so the "
+                "job may run again. Either this process stalled, or no engine serves the queue: see "
+                "`tidelog doctor`.",
+                outcome.job_id,
+                outcome.attempt,
+                outcome.TYPE,
+                extra=fields,
+            )
         self._close(lease)
 
     def fail_heartbeat(self, command_id: CommandId) -> bool:
-        """A heartbeat was rejected or not sent. Returns False if the id is unknown."""
-        return self._heartbeats.fail(command_id)
+        """A heartbeat was not sent. Returns False if the id is unknown."""
+        return self._heartbeats.fail(command_id) is not None
+
+    def reject_heartbeat(self, command_id: CommandId) -> bool:
+        """An engine rejected a heartbeat, so that it renews nothing. Returns False if the id is unknown."""
+        heartbeat = self._heartbeats.fail(command_id)
+        if heartbeat is not None:
+            self.note_engine(heartbeat.partition, log_renews=False)
+        return heartbeat is not None
 
     # Time
 
@@ -335,7 +384,6 @@ class Attempts:
 
         Returns why the worker has to be restarted, if it has to.
         """
-        self._heartbeats.expire(now)
         if now < self._check_at:
             return None
         restart: str | None = None
@@ -374,6 +422,12 @@ class Attempts:
                 if lease.is_hanging
             ]
         )
+
+    def _extend(self, lease: HeldLease, sent_at: float) -> None:
+        expiry = lease.renew(sent_at, self._lease_seconds)
+        self._schedule_check(lease)  # progress may have waited for this
+        if lease.occupies_slot:
+            self._actions.append(Extend(lease.key, expiry))
 
     def _check_running(self, lease: HeldLease, now: float) -> str | None:
         if now >= lease.valid_until:
@@ -474,7 +528,7 @@ class Attempts:
         return Instant(lease.grant.lease_expiry + from_seconds(now - lease.received_at - self._lease_seconds))
 
     def _report_deadline(self, lease: HeldLease) -> float:
-        """When the lease has certainly expired, even if it was renewed and the reply was lost."""
+        """When an engine has had a whole lease to confirm a report, even if the lease was just renewed."""
         return lease.valid_until + self._lease_seconds
 
     def _stop(self, lease: HeldLease, reason: StopReason) -> None:

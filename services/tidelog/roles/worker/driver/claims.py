@@ -41,6 +41,9 @@ from tidelog_events.wire import encode
 
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
+_MAX_OVERDUE = 10_000
+"""After that time, only the ids of so many claims are kept. Behind a long backlog they still get jobs, which
+the worker must release, or their leases would expire and count as attempts."""
 _POLL_SECONDS = 2.0
 """How long a long poll waits at most, and so for how long a dead worker can still get jobs."""
 _WATCH_SECONDS = 15.0
@@ -153,6 +156,8 @@ class Claims:
         first = self._due if len(self._queues) > settings.concurrency else self._recent
         first.update(dict.fromkeys(islice(self._queues.values(), settings.concurrency)))
         self._open: dict[CommandId, _OpenClaim] = {}
+        self._overdue: OrderedDict[CommandId, float] = OrderedDict()
+        """When each claim was sent that was abandoned long ago."""
         self._watches: OrderedDict[CommandId, _Queue] = OrderedDict()
         self.reserved = 0
         """Slots of open claims, which may be granted at any time."""
@@ -210,6 +215,8 @@ class Claims:
         if (queue := self._watches.get(reply.command_id)) is not None:
             self._unwatch(queue)
             self._learn(queue, reply, now)
+        if reply.command_id in self._overdue:
+            return self._complete_overdue(reply.command_id, reply), 0
         if (claim := self._open.get(reply.command_id)) is None:
             return None
         queue = claim.queue
@@ -298,13 +305,13 @@ class Claims:
                 queue.retry_at = now + DOUBT_SECONDS
 
     def expire(self, now: float) -> None:
-        """Abandon what has no reply in time, and forget the claims that were abandoned long ago."""
+        """Abandon what has no reply in time, and keep only the ids of the claims abandoned long ago."""
         while self._first_watch_overdue() <= now:
             self._unwatch(next(iter(self._watches.values())))
         for command_id, claim in list(self._open.items()):
             if claim.reply_by <= now:
                 if claim.is_abandoned:
-                    del self._open[command_id]
+                    self._keep_overdue(command_id, claim)
                 else:
                     self._abandon(claim, now)
 
@@ -476,6 +483,16 @@ class Claims:
         self._release(claim)
         claim.is_abandoned = True
         claim.reply_by = now + _REMEMBER_SECONDS
+
+    def _keep_overdue(self, command_id: CommandId, claim: _OpenClaim) -> None:
+        del self._open[command_id]
+        self._overdue[command_id] = claim.sent_at
+        if len(self._overdue) > _MAX_OVERDUE:
+            self._overdue.popitem(last=False)
+
+    def _complete_overdue(self, command_id: CommandId, reply: ClaimReply) -> float:
+        """Returns when the claim was sent."""
+        return self._overdue[command_id] if reply.more else self._overdue.pop(command_id)
 
     def _release(self, claim: _OpenClaim) -> None:
         self.reserved -= claim.slots

@@ -203,8 +203,8 @@ class Driver:
         for event in events:
             self._take(event, now)
         self._claims.expire(now)
-        for outcome in self._reports.expire(now):
-            self._attempts.give_up(outcome)
+        for row in self._reports.expire(now):
+            self._attempts.give_up(row, now)
         if now >= self._grace_ends:
             self._attempts.stop_all(now)
         reason = self._attempts.check(now)
@@ -301,12 +301,14 @@ class Driver:
     def _end_append(self, event: AppendEvent, now: float) -> None:
         if isinstance(event, Appended):
             self._reports.appended(event.command_ids, now, is_durable=event.is_durable)
+            if event.is_durable:
+                self._attempts.renew_by_log(event.command_ids, now)
         elif isinstance(event, Unconfirmed):
             self._claims.doubt(event.command_ids, now)
             self._reports.doubt(event.command_ids, now)
         else:
             for command_id in event.command_ids:
-                if not self._claim_or_heartbeat_failed(command_id, now):
+                if not (self._claims.fail(command_id, now) or self._attempts.fail_heartbeat(command_id)):
                     self._reports.not_sent(command_id, now)
 
     def _end(self, key: LeaseKey, outcome: Outcome | None, now: float) -> None:
@@ -319,6 +321,7 @@ class Driver:
             case Hello():
                 self._claims.taken_over(answer.partition, now)
                 self._reports.taken_over(answer.partition, now)
+                self._attempts.note_engine(answer.partition, log_renews=bool(answer.log_renews))
                 if self._engines is not None:
                     self._engines.note_takeover()
             case CancelRequestedPush():
@@ -358,6 +361,8 @@ class Driver:
         self._prefetched.return_all(now)
 
     def _take_grants(self, reply: ClaimReply, now: float) -> None:
+        if reply.jobs:
+            self._attempts.note_engine(reply.partition, log_renews=bool(reply.log_renews))
         if (claim := self._claims.complete(reply, now)) is not None:
             sent_at, prefetched = claim
             with_slot = len(reply.jobs) - prefetched
@@ -390,12 +395,10 @@ class Driver:
                 reply.message,
             )
         command_id = reply.command_id
-        if command_id is not None and not self._claim_or_heartbeat_failed(command_id, now):
+        if command_id is None:
+            return
+        if not (self._claims.fail(command_id, now) or self._attempts.reject_heartbeat(command_id)):
             self._attempts.reject(self._reports.reject(command_id), reply.message, now)
-
-    def _claim_or_heartbeat_failed(self, command_id: CommandId, now: float) -> bool:
-        """Note that a command has failed. Returns False if it was a report."""
-        return self._claims.fail(command_id, now) or self._attempts.fail_heartbeat(command_id)
 
     def _stop_if_empty(self, now: float) -> None:
         has_reported = self._attempts.are_reported and self._reports.is_empty

@@ -3,11 +3,18 @@
 All times are those of the worker's monotonic clock, which is never compared with another machine's. A lease
 begins when an engine handles the claim or heartbeat. The worker counts it from when it sent the command,
 which is earlier, so it never relies on a lease that has expired.
+
+A heartbeat counts as soon as one of two things has happened:
+
+- An engine has answered it. That is the normal way.
+- The log has stored it durably within the lease, and the partition's engine has announced `log_renews`. Such
+  an engine reads the heartbeat before it lets the lease expire (docs/adr/0022-leases-follow-the-log.md).
 """
 
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
@@ -28,6 +35,11 @@ _logger = logging.getLogger("tidelog.worker")
 _MAX_ROWS = 500
 _MAX_LONG_ROWS = 50
 """With cursors and notes, a heartbeat must still fit into a record."""
+_MAX_UNANSWERED = 2_000
+"""So many heartbeats are remembered, since a reply from behind a backlog may still refuse a renewal."""
+_DURABLE_SHARE = 0.6
+"""A heartbeat waits for the log's disk if less than this share of a lease is left. The first one is sent
+earlier, so none waits while the engine answers."""
 _PROGRESS_SECONDS = 2.0
 _PROGRESS_SHARE = 0.05
 """Progress is sent after this share of the time that the attempt has taken, so that an attempt writes few
@@ -52,9 +64,9 @@ class HeldLease:
     Attributes:
         requested_at: when the last claim or heartbeat for it was sent.
         valid_until: when the lease expires, unless it is renewed.
+        answered_until: the same, without the heartbeats that only the log has confirmed.
         occupies_slot: whether the handler counts against the worker's concurrency.
         is_hanging: whether the handler still runs after its timeout. Another job has its slot.
-        awaits_reply: whether the last heartbeat has no reply yet.
         timeout: seconds that the attempt may take.
         timeout_at: when the handler is asked to stop.
         abandon_at: when the worker no longer waits for a handler that was asked to stop.
@@ -73,11 +85,11 @@ class HeldLease:
     received_at: float
     requested_at: float
     valid_until: float
+    answered_until: float
     phase: Phase = Phase.RUNNING
     occupies_slot: bool = False
     began_at: float = inf
     is_hanging: bool = False
-    awaits_reply: bool = False
     timeout: float = inf
     timeout_at: float = inf
     abandon_at: float = inf
@@ -94,24 +106,30 @@ class HeldLease:
         return not (self.occupies_slot or self.is_hanging)
 
     def renew(self, sent_at: float, lease_seconds: float) -> Instant:
-        """Note that an engine renewed the lease, for the heartbeat that was sent at `sent_at`.
+        """Note that the heartbeat that was sent at `sent_at` renews the lease.
 
         Returns the earliest time at which it may now expire, on the engine's clock: the expiry of the grant,
         plus the time from the grant's arrival to the heartbeat.
         """
         self.valid_until = max(self.valid_until, sent_at + lease_seconds)
-        self.awaits_reply = False
         return later(self.grant.lease_expiry, Micros(max(0, from_seconds(sent_at - self.received_at))))
 
 
-@dataclass(slots=True)
-class _SentHeartbeat:
+@dataclass(frozen=True, slots=True)
+class SentHeartbeat:
+    """A heartbeat without a reply. It has only the keys of its leases, so that it keeps no payload alive."""
+
     sent_at: float
-    leases: list[HeldLease]
+    partition: Partition
+    leases: list[LeaseKey]
 
 
 class Heartbeats:
-    """Renews leases after a third of their time, and more often while there is no reply."""
+    """Renews leases after a third of their time, and more often while the last heartbeat does not count.
+
+    Attributes:
+        log_renews: the partitions whose engines have announced `log_renews`.
+    """
 
     def __init__(
         self, worker_id: WorkerId, settings: WorkerSettings, next_id: Callable[[], CommandId]
@@ -120,11 +138,12 @@ class Heartbeats:
         self._concurrency = settings.concurrency
         self._lease_seconds = settings.lease_seconds
         self._next_id = next_id
-        self._sent: dict[CommandId, _SentHeartbeat] = {}
+        self._sent: OrderedDict[CommandId, SentHeartbeat] = OrderedDict()
+        self.log_renews: set[Partition] = set()
 
     def due_at(self, lease: HeldLease) -> float:
         """When the next heartbeat for a lease is due."""
-        if lease.awaits_reply:
+        if lease.valid_until < lease.requested_at + self._lease_seconds:  # the last one does not count yet
             return lease.requested_at + self._lease_seconds / 9
         seconds = self._lease_seconds / 3
         if lease.has_news:
@@ -156,7 +175,7 @@ class Heartbeats:
             outgoing += [self._send(rows[first : first + size], now) for first in range(0, len(rows), size)]
         return outgoing
 
-    def complete(self, reply: HeartbeatReply) -> list[tuple[HeldLease, LeaseResult, float]]:
+    def complete(self, reply: HeartbeatReply) -> list[tuple[LeaseKey, LeaseResult, float]]:
         """Take a reply. Returns each lease with its answer and when the heartbeat was sent."""
         sent = None if reply.command_id is None else self._sent.pop(reply.command_id, None)
         if sent is None:
@@ -169,27 +188,25 @@ class Heartbeats:
             )
             return []
         # The rows have the order of the command. A job id is not enough, since a job may have two leases.
-        return [
-            (lease, answer, sent.sent_at) for lease, answer in zip(sent.leases, reply.leases, strict=True)
-        ]
+        return [(key, answer, sent.sent_at) for key, answer in zip(sent.leases, reply.leases, strict=True)]
 
-    def fail(self, command_id: CommandId) -> bool:
-        """A heartbeat was rejected or not sent. Returns False if the id is unknown."""
-        return self._sent.pop(command_id, None) is not None
+    def unanswered(self, command_ids: Iterable[CommandId]) -> list[SentHeartbeat]:
+        """The heartbeats among these commands that have no reply yet."""
+        return [self._sent[command_id] for command_id in command_ids if command_id in self._sent]
 
-    def expire(self, now: float) -> None:
-        """Forget heartbeats whose reply could no longer renew a lease."""
-        for command_id, sent in list(self._sent.items()):
-            if sent.sent_at + self._lease_seconds <= now:
-                del self._sent[command_id]
+    def fail(self, command_id: CommandId) -> SentHeartbeat | None:
+        """A heartbeat was rejected or not sent. Returns None if the id is unknown."""
+        return self._sent.pop(command_id, None)
 
     def _send(self, leases: list[HeldLease], now: float) -> Outgoing:
         command_id = self._next_id()
-        self._sent[command_id] = _SentHeartbeat(now, leases)
+        partition = leases[0].partition
+        self._sent[command_id] = SentHeartbeat(now, partition, [lease.key for lease in leases])
+        if len(self._sent) > _MAX_UNANSWERED:
+            self._sent.popitem(last=False)
         rows: list[HeartbeatRow] = []
         for lease in leases:
             lease.requested_at = now
-            lease.awaits_reply = True
             lease.has_news = False
             read, lease.read_progress = lease.read_progress, None
             rows.append(
@@ -210,4 +227,6 @@ class Heartbeats:
             lease_seconds=from_seconds(self._lease_seconds),
             slots=self._concurrency,
         )
-        return Outgoing(leases[0].grant.queue, command_id, command)
+        seconds_left = min(lease.valid_until for lease in leases) - now
+        is_durable = partition in self.log_renews and seconds_left < _DURABLE_SHARE * self._lease_seconds
+        return Outgoing(leases[0].grant.queue, command_id, command, is_durable)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
 
+from msgspec.structs import replace
+
 from tidelog.roles.worker.driver_port import Outgoing
 from tidelog.roles.worker.outcomes import max_size
 from tidelog.util.reply_timeouts import DOUBT_SECONDS, TIMEOUT_SECONDS
@@ -52,6 +54,14 @@ class ReportedRow:
     message: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class UnconfirmedRow:
+    """An outcome that no engine has confirmed in time, and whether the log has stored it durably."""
+
+    outcome: Outcome
+    is_stored: bool
+
+
 class Reports:
     """The outcomes of one worker that no engine has confirmed yet."""
 
@@ -88,7 +98,7 @@ class Reports:
 
         Args:
             outcome: the row.
-            give_up_at: when the lease has certainly expired, so that the report would be rejected.
+            give_up_at: when to stop waiting. By then the log has the report, or the lease has expired.
             alone: send a report with only this row, since an engine may reject a whole report for one row.
         """
         row = _Row(outcome, give_up_at)
@@ -113,7 +123,7 @@ class Reports:
             if sent.repeat_at <= now:
                 sent.sent_count += 1
                 sent.repeat_at = now + self._timeout
-                outgoing.append(sent.outgoing)
+                outgoing.append(replace(sent.outgoing, is_durable=True))
         return outgoing
 
     def complete(self, reply: ReportReply) -> list[ReportedRow]:
@@ -172,14 +182,14 @@ class Reports:
             sent.sent_count -= 1
             sent.repeat_at = now + _NOT_SENT_SECONDS
 
-    def expire(self, now: float) -> list[Outcome]:
-        """Give up reports whose leases have all expired. Returns their rows."""
-        lost: list[Outcome] = []
+    def expire(self, now: float) -> list[UnconfirmedRow]:
+        """Stop waiting for the reports whose time is over. Returns their rows."""
+        rows: list[UnconfirmedRow] = []
         for command_id, sent in list(self._sent.items()):
             if sent.give_up_at <= now:
                 del self._sent[command_id]
-                lost += [row.outcome for row in sent.rows]
-        return lost
+                rows += [UnconfirmedRow(row.outcome, sent.is_stored) for row in sent.rows]
+        return rows
 
     def next_wake(self) -> float:
         """When `take` or `expire` should be called even if nothing happens; `inf` for never."""
