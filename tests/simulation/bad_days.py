@@ -20,7 +20,7 @@ from tests.simulation.jobs import NEVER
 from tests.simulation.machine import garbage_at_the_end, replaced, simulated_machine
 from tests.simulation.plan import Plan, Setup
 
-from tidelog import App, JobContext, NewJob, Retry
+from tidelog import App, JobContext, NewJob, Retry, StrictContext
 from tidelog.roles.engine import intake
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.codec import decode_transition, values_in
@@ -55,12 +55,14 @@ class Site:
     Attributes:
         retry: the policy of all jobs.
         command_seconds: the time that each command costs the engine.
+        has_steps: whether a healthy job does its work in three steps.
     """
 
     retry: Retry = field(default_factory=Retry)
     workers: int = 4
     queues: int = 1
     command_seconds: float = 0.0
+    has_steps: bool = False
 
 
 class Stream(NamedTuple):
@@ -115,7 +117,7 @@ class Day(Installation):
         self.defects = {}
         self.workers = [host for host in self.hosts if host.startswith("worker")]
         self.app = App(edition=2, redact=None)
-        self.app.job("healthy", retry=site.retry)(_healthy)
+        self.app.job("healthy", retry=site.retry)(_durable if site.has_steps else _healthy)
         self.app.job("poison", retry=site.retry)(_poison)
         self.client = None
         self._scene = scene
@@ -186,6 +188,12 @@ async def _healthy(ctx: JobContext, seconds: float) -> None:
     if defect := day.defects.get(socket.gethostname()):
         await defect()
     await asyncio.sleep(seconds)
+
+
+async def _durable(ctx: StrictContext, seconds: float) -> None:
+    ctx.state.note_run(ctx.job_id)
+    for number in range(3):
+        await ctx.step(f"part-{number}", asyncio.sleep, seconds / 3)
 
 
 async def _poison(ctx: JobContext) -> None:

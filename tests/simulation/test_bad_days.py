@@ -6,12 +6,14 @@ import pytest
 from tests.simulation.bad_days import Backlog, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process
 from tests.simulation.troubles import (
+    absent_engine,
     all_workers_failing,
     crash_loop,
     deploy,
     engine_death,
     engine_restart,
     failing_worker,
+    flood,
     nothing,
     poison_job,
     slow_worker,
@@ -24,6 +26,7 @@ from tidelog import Retry
 
 DEFAULTS = Site()
 ONE_TRY = Site(Retry(max_attempts=1))
+WITH_STEPS = Site(Retry(max_attempts=1), has_steps=True)
 THREE_TRIES = Site(Retry(max_attempts=3))
 PRODUCTION = Site(Retry(max_expiries=3, jitter=0.2))
 BUSY_HOST = Site(workers=60, queues=4, command_seconds=0.000_5)
@@ -45,6 +48,10 @@ SCENES = [
     Scene(poison_job,          Stream(30, rate=2, seconds=3), PRODUCTION,  Harm(0,   10,  70)),
     Scene(deploy,              Stream(60, rate=4, seconds=3), DEFAULTS,    Harm(0,   0,   0.25)),
     Scene(engine_death,        Stream(60, rate=10),           DEFAULTS,    Harm(0,   0,   11)),
+    Scene(flood,               Backlog(60, seconds=20),       ONE_TRY,     Harm(0,   0,   205)),
+    Scene(flood,               Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
+    Scene(absent_engine,       Backlog(60, seconds=20),       ONE_TRY,     Harm(0,   0,   205)),
+    Scene(absent_engine,       Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
     Scene(engine_restart,      Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   3.5, claims=500)),
     Scene(stall,               Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   4.5, claims=650)),
 ]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from tests.simulation import faults
+
 from tidelog import NewJob, Snooze
 
 _VICTIM = "worker-0"
@@ -74,6 +76,17 @@ async def engine_death(day):
     """Its successor has to wait for the session timeout of 10 s."""
     await asyncio.sleep(_CALM_SECONDS)
     day.kill(_ENGINE, 1.0)
+
+
+async def flood(day):
+    """A plain producer puts the engine 200 s behind, which is more than three leases."""
+    await asyncio.sleep(_CALM_SECONDS)
+    faults.flood(day, 200)
+
+
+async def absent_engine(day):
+    await asyncio.sleep(_CALM_SECONDS)
+    faults.kill_engines(day, 200)
 
 
 async def deploy(day):
