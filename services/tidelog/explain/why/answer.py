@@ -85,7 +85,7 @@ class ReasonCode(StrEnum):
     WORKER_SILENT = "worker_silent"
     """The job's worker stopped renewing the lease. Details as for `running`."""
     LEASE_OVERDUE = "lease_overdue"
-    """The lease expired, and no engine has processed that yet. Details as for `running`."""
+    """The lease has ended, and no engine has renewed or expired it yet. Details as for `running`."""
     CANCEL_REQUESTED = "cancel_requested"
     """The worker was asked to stop the job. `actor`, `at`."""
     UNDOING = "undoing"

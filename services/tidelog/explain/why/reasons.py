@@ -330,8 +330,8 @@ def _leased(snapshot: Evidence, job: JobRecord) -> Reason:
     if expiry < now:
         code = ReasonCode.LEASE_OVERDUE
         sentence = (
-            f"The lease of worker {owner} expired {ago(expiry, now)}, but no engine has released the job "
-            "yet. If this does not change, run `tidelog doctor`."
+            f"The lease of worker {owner} ended {ago(expiry, now)}, but no engine has renewed or expired it "
+            "yet. The job may still run. If this does not change, run `tidelog doctor`."
         )
     elif now - last_seen > (expiry - last_seen) / 2:  # workers renew after a third of the lease
         code = ReasonCode.WORKER_SILENT
