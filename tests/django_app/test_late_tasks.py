@@ -120,7 +120,9 @@ async def other_database(postgres_server):
 
 
 def test_the_tasks_are_loaded_when_the_log_answers(site):
-    files = {"orders/jobs.py": JOB + QUERY, "server.py": SERVER + AFTER_ONE_OUTAGE}
+    """A module that declares a job before its query can be imported only once."""
+    tasks = JOB.replace("orders.tasks.welcome", "own") + QUERY + TASK
+    files = {"orders/tasks.py": tasks, "server.py": SERVER + AFTER_ONE_OUTAGE}
     assert site(files).run("python server.py").endswith("welcome\n")
 
 
