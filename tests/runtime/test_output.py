@@ -97,6 +97,13 @@ def test_output_that_cannot_be_written_fails_no_job(site, monkeypatch, trouble, 
         say(site, "hello")
 
 
+def test_a_role_exits_as_usual_if_only_its_last_flush_fails(site) -> None:
+    quiet = APP.replace('print("imported")', "").partition("    assert ")[0]
+    (site.folder / "printing.py").write_text(f'{quiet}    print(text, end="")\n', encoding="utf-8")
+    with unwritable("full disk") as file, worker(site, stdout=file):
+        say(site, "hello")
+
+
 def test_output_continues_when_there_is_room_again(site) -> None:
     output, errors = site.folder / "output", site.folder / "errors"
     full = 1_000_000

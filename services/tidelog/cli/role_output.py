@@ -48,11 +48,11 @@ class _LossyWriter:
         return memoryview(data).nbytes
 
     def _warn_once(self, reason: str) -> None:
-        if self._has_warned:
+        if self._has_warned or sys.is_finalizing():  # Python 3.11 would then wait for the thread for ever
             return
         self._has_warned = True
         message = "This process drops its %s whenever it cannot write it: %s."
         # The caller holds the lock of the stream, which a log handler may need.
-        warning = threading.Thread(target=_logger.warning, args=(message, self._name, reason), daemon=True)
-        with suppress(RuntimeError):  # no thread starts while the process exits
+        warning = threading.Thread(target=_logger.warning, args=(message, self._name, reason), daemon=False)
+        with suppress(RuntimeError):  # the process exits, or may have no more threads
             warning.start()
