@@ -27,7 +27,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tidelog import App, ObserverContext, Retry
+from tidelog import App, JobContext, ObserverContext, Retry
 
 app = App()
 
@@ -44,6 +44,12 @@ def hold(name: str, computes: bool = False, starts_program: bool = False) -> Non
     os.rename(f"{name}.new", f"{name}.pids")
     while not Path("release").exists():
         sum(range(5_000_000)) if computes else time.sleep(0.05)
+
+
+@app.job("stay", queue="mail", retry=Retry(max_expiries=3))
+def stay(ctx: JobContext, name: str) -> None:
+    Path(f"{name}-{ctx.attempt}").touch()
+    time.sleep(300)
 
 
 @app.observer("look", states=["Succeeded"])
@@ -202,6 +208,25 @@ def test_only_a_killed_worker_loses_its_lease_and_no_frozen_or_busy_one(site: In
         for job_id in ("frozen/held", "busy/held", "cleaned/held"):
             wait_until(lambda job_id=job_id: len(transitions(site, job_id)) > 2)
             assert transitions(site, job_id) == ["enqueued", "leased", "succeeded"]
+
+
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+def test_a_crash_loop_cuts_only_the_first_lease_of_a_job_short(site: Installation) -> None:
+    def start_job_and_kill(victim: Process, name: str) -> None:
+        site.enqueue("stay", f"mail/{name}", {"name": name}, "--timeout", str(SECONDS))
+        wait_until((site.folder / f"{name}-1").exists)
+        victim.signal(signal.SIGKILL)
+        victim.end()
+
+    with site.start("engine"):
+        with site.start("worker", "mailing:app", *LONG_LEASE) as first:
+            start_job_and_kill(first, "early")
+        with site.start("worker", "mailing:app", *LONG_LEASE) as second:
+            wait_until((site.folder / "early-2").exists)
+            start_job_and_kill(second, "late")
+        with site.start("worker", "mailing:app", "--queues", "idle"):
+            wait_until(lambda: "lease_expired" in transitions(site, "mail/late"))
+    assert transitions(site, "mail/early") == ["enqueued", "leased", "lease_expired", "leased"]
 
 
 def test_a_sibling_reports_a_killed_child(site: Installation) -> None:
