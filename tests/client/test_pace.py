@@ -23,7 +23,7 @@ SERVED = next(name for name in "abcde" if partition_of(QueueName(name), PARTITIO
 @pytest.fixture(autouse=True)
 def short_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call stays 1,000 commands ahead, so a few thousand jobs are a large call."""
-    monkeypatch.setattr("tidelog.client.sending.exchange._CHUNK_RECORDS", 50)
+    monkeypatch.setattr("tidelog.client.sending.exchange._CHUNK_RECORDS", 25)
     for module in ("exchange", "dispatcher"):
         monkeypatch.setattr(f"tidelog.client.sending.{module}.UNPACED_COMMANDS", AHEAD)
 
@@ -35,7 +35,7 @@ def rows(count: int, queue: str = SERVED) -> list[NewJob]:
 async def test_an_urgent_job_waits_only_for_a_part_of_an_import(client: Client, log: ProbedLog) -> None:
     importing = asyncio.create_task(client.enqueue_many(rows(3_000)))
     await until(lambda: sum(log.appends) >= AHEAD)
-    for _ in range(50):  # each takes as long as a chunk would
+    for _ in range(100):  # each takes as long as a chunk would
         await client.send("ping", queue="silent")
     urgent = await client.send("urgent", queue=SERVED)
     async with running_engine(log.store) as engine:
@@ -94,7 +94,7 @@ async def test_the_partitions_of_a_sorted_list_take_turns_and_keep_their_order(
     jobs = rows(1_000) + rows(500, "silent")
     ids = await client.enqueue_many(jobs)
     assert ids == [job.job_id for job in jobs]
-    assert partitions == [2] * 20 + [1] * 10
+    assert partitions == [2] * 40 + [1] * 20
     assert sorted(engine.jobs, key=lambda job_id: job_id.startswith("silent")) == ids
 
 

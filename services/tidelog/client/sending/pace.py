@@ -18,8 +18,9 @@ from typing import Final, TypeVar
 from tidelog.log.port import NewRecord
 from tidelog_events.identity import CommandId
 
-CHUNKS_AHEAD: Final = 20
-"""These are at most 10,000 commands, which an engine decides in about a second."""
+CHUNKS_AHEAD: Final = 40
+"""These are at most 20,000 commands, which an engine decides in about two seconds. With half as many, a large
+call on Kafka was measurably slower than without any limit."""
 _SILENT_SECONDS: Final = 5.0
 """After this time without a reply, or a quarter of the call's timeout, a partition counts as silent."""
 
