@@ -198,3 +198,4 @@ nav:
       - adr/0019-every-command-goes-through-the-log.md
       - adr/0020-watches-announce-jobs.md
       - adr/0021-a-failure-keeps-what-its-repair-needs.md
+      - adr/0022-leases-follow-the-log.md
