@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import count
 from uuid import uuid4
 
 from tests.admin.doctor.local import PARTITIONS, QUEUES, LocalInstallation, of, problems
@@ -14,9 +15,10 @@ from tests.projections.story import Story, records_of
 from tests.providers.postgres import in_database
 from tests.roles.engine.house import eventually
 
+from tidelog.admin.doctor import engines
 from tidelog.admin.doctor.examine import NAMES, Target, examine
 from tidelog.admin.doctor.findings import Finding, Health
-from tidelog.log.port import Cleanup, Log, NewRecord, TopicSpec
+from tidelog.log.port import Cleanup, Log, NewRecord, TopicPartition, TopicSpec
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
 from tidelog_events.identity import Partition
@@ -65,7 +67,7 @@ async def test_without_an_engine_commands_are_pending(local: LocalInstallation) 
         await producer.append([command._replace(value=claim), command, command], timeout=30)
     lag = await the(later(local, 51), "lag")
     assert lag.health is Health.ERROR
-    assert "up to 4 pending commands, and no progress in partitions 1" in lag.message
+    assert "up to 4 pending records of commands, and no progress in partitions 1" in lag.message
 
     async with local.engine():
         while (lag := await the(local, "lag")).message != "engine: no pending commands":
@@ -73,6 +75,25 @@ async def test_without_an_engine_commands_are_pending(local: LocalInstallation) 
     rejects = (await local.examine("rejects"))[0]
     assert rejects.health is Health.WARNING
     assert "2 invalid commands. The newest, " in rejects.message
+
+
+async def test_an_engine_that_makes_progress_but_stays_behind_gets_a_warning(local, monkeypatch):
+    await local.initialise()
+    read_progress, readings = engines.engine_progress, count()
+
+    async def slow_progress(context, partitions):
+        commands = TopicPartition(local.topics.commands, 1)
+        found = await read_progress(context, partitions)
+        return found | {1: replace(found[1], next_offsets={commands: min(next(readings), 1)})}
+
+    async with await local.connect() as log:
+        producer = await log.producer()
+        await producer.append([NewRecord(local.topics.commands, 1, b"q", b"[]")] * 3, timeout=30)
+    monkeypatch.setattr(engines, "engine_progress", slow_progress)
+    monkeypatch.setattr(engines, "_STUCK_SECONDS", 0.3)
+    lag = await the(local, "lag")
+    assert lag.health is Health.WARNING
+    assert lag.message.endswith("3 pending records of commands, and more than 0.3 s behind in partition 1")
 
 
 async def test_a_projector_that_lags(local: LocalInstallation) -> None:

@@ -240,34 +240,51 @@ async def _input_ends(context: CheckContext) -> dict[TopicPartition, int]:
 
 
 async def check_engine_lag(context: CheckContext, check: str) -> Finding:
-    """Whether commands wait for an engine that makes no progress."""
+    """Whether commands wait for an engine that is far behind, or makes no progress."""
     ends = await _input_ends(context)
-    first = await _pending(context, ends, {tp.partition for tp in ends})
-    parked = await gather(
-        are_parked(context.log, tp, ends[tp] - count, ends[tp], context.clock())
-        for tp, count in first.items()
-    )
-    first = {tp: count for (tp, count), is_parked in zip(first.items(), parked, strict=True) if not is_parked}
-    left, stuck = first, set(first)
-    deadline = time.monotonic() + _STUCK_SECONDS
-    # A single reading cannot distinguish a busy engine from a stuck one.
-    while left and stuck and time.monotonic() < deadline:
-        await asyncio.sleep(_POLL_SECONDS)
-        left = await _pending(context, ends, {tp.partition for tp in left})
-        stuck = {tp for tp in stuck if left.get(tp) == first[tp]}
+    first = await _unparked(context, ends, {tp.partition for tp in ends})
     if not first:
         return Finding(check, Health.OK, "engine: no pending commands")
-    # Offsets have gaps, so this is an upper bound.
-    amount = f"up to {plural(sum(first.values()), 'pending command')}"
-    if not stuck:
-        return Finding(check, Health.OK, f"engine: {amount}")
-    return Finding(
-        check,
-        Health.ERROR,
-        f"engine: {amount}, and no progress in {listed({tp.partition for tp in stuck})}",
-        "Check that an engine serves these partitions (`tidelog doctor --only owners`), and read its log.",
-        title=f"{plural(len({tp.partition for tp in stuck}), 'partition')} with stuck commands",
+    left = first
+    deadline = time.monotonic() + _STUCK_SECONDS
+    # A single reading cannot distinguish a busy engine from a slow or stuck one.
+    while left and time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_SECONDS)
+        left = await _unparked(context, ends, {tp.partition for tp in left})
+    # Offsets have gaps, so this is an upper bound. But one record may have many commands.
+    amount = f"up to {plural(sum(first.values()), 'pending record')} of commands"
+    if stuck := {tp.partition for tp, count in left.items() if count == first.get(tp)}:
+        return Finding(
+            check,
+            Health.ERROR,
+            f"engine: {amount}, and no progress in {listed(stuck)}",
+            "Check that an engine serves these partitions (`tidelog doctor --only owners`), and read its"
+            " log.",
+            title=f"{plural(len(stuck), 'partition')} with stuck commands",
+        )
+    if behind := {tp.partition for tp in left}:
+        return Finding(
+            check,
+            Health.WARNING,
+            f"engine: {amount}, and more than {_STUCK_SECONDS:g} s behind in {listed(behind)}",
+            "New jobs and replies wait there. Find the queue that grows with `tidelog queues`, and slow down"
+            " its producer.",
+            title=f"{plural(len(behind), 'partition')} with a backlog of commands",
+        )
+    return Finding(check, Health.OK, f"engine: {amount}")
+
+
+async def _unparked(
+    context: CheckContext, ends: Mapping[TopicPartition, int], partitions: Collection[int]
+) -> dict[TopicPartition, int]:
+    """As `_pending`, without the partitions in which only parked claims lack a commit."""
+    pending = await _pending(context, ends, partitions)
+    parked = await gather(
+        are_parked(context.log, tp, ends[tp] - count, ends[tp], context.clock())
+        for tp, count in pending.items()
     )
+    pairs = zip(pending.items(), parked, strict=True)
+    return {tp: count for (tp, count), is_parked in pairs if not is_parked}
 
 
 async def _pending(
