@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import os
@@ -105,6 +106,19 @@ async def test_a_strange_lock_file_harms_nothing(settings, tmp_path, monkeypatch
         async with running(shop(settings)) as client:
             await work(client)
     assert target.read_bytes() == b"5\n"
+
+
+def test_processes_that_cannot_write_the_lock_file_do_not_take_turns_at_leading(tmp_path, monkeypatch):
+    def on_full_disk(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("os.pwrite", on_full_disk)
+    first, second = LockFile(tmp_path / "leader"), LockFile(tmp_path / "leader")
+    assert first.hold()
+    first.write({}, works=True)
+    assert second.hold()
+    assert first.hold()
+    second.release()
 
 
 class Faults:

@@ -26,6 +26,8 @@ _logger: Final = logging.getLogger("tidelog")
 
 _HUNG_SECONDS: Final = 10.0
 """By then, the consumer groups have given up on the leader too."""
+_UNWRITABLE_SECONDS: Final = 30.0
+"""For so long, a leader that could not write the file leads without it. Others may lead too meanwhile."""
 
 
 class LockFile:
@@ -43,6 +45,7 @@ class LockFile:
         self._seen, self._seen_at, self._looked_at = b"", -inf, -inf
         self.problems: dict[str, str] | None = None
         self.works, self.holder = False, 0
+        self._unwritable_until = -inf
 
     @property
     def is_silent(self) -> bool:
@@ -51,7 +54,7 @@ class LockFile:
 
     def hold(self) -> bool:
         """Keep the lock or try to take it. Returns whether this process should lead."""
-        if self._is_current():
+        if self._is_current() or time.monotonic() < self._unwritable_until:
             return True
         self.release()
         try:
@@ -84,6 +87,7 @@ class LockFile:
                     0,
                 )
             except OSError:  # on a full disk, the others would replace this leader again and again
+                self._unwritable_until = time.monotonic() + _UNWRITABLE_SECONDS
                 self.release()
 
     def release(self) -> None:
