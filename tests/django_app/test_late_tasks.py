@@ -32,10 +32,11 @@ JOB = """
     app.job("orders.tasks.welcome")(lambda: "welcome")
 """
 SERVER = """
-    import asyncio, os, django, psycopg
+    import asyncio, logging, os, sys, django, psycopg
     from django.conf import settings
 
     django.setup()
+    logging.basicConfig(stream=sys.stderr)
     from tidelog import health, running
     from tidelog.django import app
 
@@ -90,7 +91,21 @@ WITH_A_BROKEN_MODULE = """
     async def main():
         async with running(app) as client:
             assert await client.call(own.job(), timeout=60) == "done"
-            print(health(app).runs_jobs, health(app).problems["worker"])
+            print(health(app).problems.get("worker", "no problem"))
+
+    asyncio.run(main())
+"""
+UNTIL_BROKEN = """
+    app.job("own")(lambda: "done")
+
+    async def is_broken():
+        return "cannot load all tasks" in health(app).problems.get("worker", "")
+
+    async def main():
+        allow_connections(False)
+        async with running(app):
+            allow_connections(True)
+            await until(is_broken)
 
     asyncio.run(main())
 """
@@ -129,7 +144,9 @@ def test_the_tasks_are_loaded_when_the_log_answers(site):
 @pytest.mark.parametrize("server", [AFTER_ONE_OUTAGE, BESIDE_OWN_JOBS], ids=["only tasks", "own jobs"])
 def test_the_tasks_are_loaded_when_only_djangos_database_was_away(site, other_database, server):
     files = {"orders/tasks.py": QUERY + TASK, "server.py": SERVER + server}
-    assert site(files, log=other_database).run("python server.py").endswith("welcome\n")
+    printed = site(files, log=other_database).run("python server.py")
+    assert printed.endswith("welcome\n")
+    assert "declares no jobs" not in printed
 
 
 def test_so_are_the_jobs_that_only_views_import(site, other_database):
@@ -138,7 +155,13 @@ def test_so_are_the_jobs_that_only_views_import(site, other_database):
     assert site(files, log=other_database, tasks={}).run("python server.py").endswith("welcome\n")
 
 
-def test_health_names_the_worker_if_a_module_is_broken(site):
+@pytest.mark.parametrize(("tasks", "problem"), [(TASKS, "Tidelog cannot load all tasks"), ({}, "no problem")])
+def test_a_broken_module_fails_the_health_only_of_a_project_with_tasks(site, tasks, problem):
     files = {"orders/tasks.py": "import nosuch", "orders/jobs.py": JOB}
-    printed = site(files | {"server.py": SERVER + WITH_A_BROKEN_MODULE}).run("python server.py")
-    assert "False Tidelog cannot load all tasks" in printed
+    project = site(files | {"server.py": SERVER + WITH_A_BROKEN_MODULE}, tasks=tasks)
+    assert project.run("python server.py").splitlines()[-1].startswith(problem)
+
+
+def test_an_error_behind_the_query_ends_the_imports_and_is_logged(site, other_database):
+    files = {"orders/tasks.py": f"{QUERY}\n    raise KeyError('a bug')", "server.py": SERVER + UNTIL_BROKEN}
+    assert "KeyError: 'a bug'" in site(files, log=other_database).run("python server.py")

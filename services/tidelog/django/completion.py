@@ -7,11 +7,11 @@ from types import ModuleType
 from typing import Final
 
 from django.conf import global_settings, settings
-from django.db import Error, connections
+from django.db import connections
 from django.utils.module_loading import import_string
 
 from tidelog.app import App
-from tidelog.django.discovery import all_job_modules, import_views
+from tidelog.django.discovery import all_job_modules, database_error, import_views
 from tidelog.django.project import project_app
 from tidelog.settings import ProjectDatabaseFailed
 from tidelog.util.redaction import DEFAULT_REDACTOR
@@ -26,7 +26,7 @@ def complete_in_thread(loaded: App) -> None:
     try:
         complete(loaded, can_retry=True)
     except Exception as error:
-        if (failure := _database_error(error)) is None:
+        if (failure := database_error(error)) is None:
             raise
         cause = DEFAULT_REDACTOR(f"{type(failure).__name__}: {failure}")
         raise ProjectDatabaseFailed(
@@ -37,12 +37,6 @@ def complete_in_thread(loaded: App) -> None:
         connections.close_all()  # no request ends in this thread, and the next try must not get a broken one
 
 
-def _database_error(error: BaseException | None) -> BaseException | None:
-    while error is not None and not isinstance(error, Error):
-        error = error.__cause__
-    return error
-
-
 def complete(loaded: App, *, can_retry: bool = False) -> None:
     """Import all handlers. If this is the project's application, add the tasks of `django.tasks` to it."""
     if (path := _task_without_setting(all_job_modules())) is not None:
@@ -51,7 +45,7 @@ def complete(loaded: App, *, can_retry: bool = False) -> None:
             'run them as jobs, set TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}.',
             path,
         )
-    if (aliases := _backend_aliases()) and loaded is project_app():
+    if (aliases := backend_aliases()) and loaded is project_app():
         from tidelog.django.task_jobs import add_tasks
 
         add_tasks(loaded, aliases)
@@ -59,7 +53,7 @@ def complete(loaded: App, *, can_retry: bool = False) -> None:
     try:
         import_views()
     except Exception as error:  # a worker without tasks may lack the packages of the views
-        if can_retry and _database_error(error) is not None:
+        if can_retry and database_error(error) is not None:
             raise
         cause = DEFAULT_REDACTOR(f"{type(error).__name__}: {error}")
         logger.warning("Jobs that only views import have no handler, because ROOT_URLCONF failed: %s", cause)
@@ -79,7 +73,7 @@ def _task_without_setting(modules: list[ModuleType]) -> str | None:
     return next((task.module_path for task in tasks), None)
 
 
-def _backend_aliases() -> list[str]:
+def backend_aliases() -> list[str]:
     """The aliases in `TASKS` that use Tidelog's backend or a subclass. django-tasks need not be installed."""
     aliases = []
     for alias, backend in getattr(settings, "TASKS", {}).items():

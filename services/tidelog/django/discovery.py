@@ -15,12 +15,14 @@ from typing import Final
 
 from django.apps import apps
 from django.conf import settings
+from django.db import Error
 from django.urls import get_resolver
 from django.utils.module_loading import module_has_submodule
 
 from tidelog.django.configuration import excluded_apps
 from tidelog.settings import SettingsError
 from tidelog.util.redaction import DEFAULT_REDACTOR
+from tidelog_events.errors import TidelogError
 
 _MODULES: Final = ("jobs", "tasks")
 _PACKAGE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
@@ -75,8 +77,23 @@ def import_job_modules() -> tuple[list[ModuleType], list[FailedImport]]:
                 try:
                     modules.append(import_module(path))
                 except Exception as error:  # noqa: BLE001  the modules are the project's code
-                    failed.append(FailedImport(config.name, path, _first_errors.setdefault(path, error)))
+                    failed.append(FailedImport(config.name, path, _cause_of_failure(path, error)))
     return modules, failed
+
+
+def _cause_of_failure(module: str, error: Exception) -> Exception:
+    """The first error of a module, unless that was a failed query, and the module has now got further."""
+    first = _first_errors.setdefault(module, error)
+    if database_error(first) is not None and not isinstance(error, TidelogError):
+        _first_errors[module] = error
+    return _first_errors[module]
+
+
+def database_error(error: BaseException | None) -> BaseException | None:
+    """The error of Django's database that has caused an error, if there is one."""
+    while error is not None and not isinstance(error, Error):
+        error = error.__cause__
+    return error
 
 
 def import_views() -> None:

@@ -15,6 +15,7 @@ _logger: Final = logging.getLogger("tidelog")
 
 _RETRY_SECONDS: Final = (0.5, 5.0)
 """The first and the longest pause before the next try."""
+_BROKEN: Final = "Tidelog cannot load all tasks and jobs of the project, so some will not run."
 
 
 class _Loading(Enum):
@@ -56,9 +57,11 @@ class ProjectTasks:
             self.problem = str(error)
             _logger.log(self._backoff.log_level, "%s", error)
         except Exception:
+            # Otherwise the module may belong to Celery, and all of Tidelog's jobs may run.
+            if self.is_waiting or project.has_tasks():
+                self.problem = _BROKEN
             self._state = _Loading.BROKEN
-            self.problem = "Tidelog cannot load all tasks and jobs of the project, so some will not run."
-            _logger.exception(self.problem)
+            _logger.exception(_BROKEN)
         else:
             self._state = _Loading.LOADED
             self.problem = None

@@ -123,8 +123,9 @@ class RunningRoles:
             if self.port is not None:
                 await enter(monitor_beside(app, self.port, owns_logging=False))
             worker = partial(roles.worker, sharing, StopRequest(), probe=probe)
-            must_start = is_first_try and not tasks.is_waiting  # without its tasks, it may have no queue
-            await enter(restarting({"worker": worker}, watch, must_start=must_start))
+            has_queues = bool(app.registry.queues or worker_settings.queues or worker_settings.weights)
+            if has_queues or not tasks.is_waiting:
+                await enter(restarting({"worker": worker}, watch, must_start=is_first_try))
             await enter(meanwhile(warn_of_few_connections(app.settings, only_log=self.only_worker)))
             yield tasks.wait_for_database if tasks.is_waiting else partial(run_roles, [])
 

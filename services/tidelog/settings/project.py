@@ -46,6 +46,10 @@ class Project(ABC):
         """
 
     @abstractmethod
+    def has_tasks(self) -> bool:
+        """Whether the project has tasks, which get their handlers only if `complete` succeeds."""
+
+    @abstractmethod
     def is_off_limits(self, postgres: str) -> bool:
         """Whether the project's tests run, and this Postgres is none of their databases."""
 
