@@ -107,8 +107,8 @@ class EnqueueMethods(ClientBase):
     ) -> list[str]:
         """Send many jobs. Returns their ids in input order, once the log has all of them.
 
-        This is the fastest way to enqueue, for example for an import. As with `send`, the caller is not
-        notified if an engine rejects a job.
+        This is the fastest way to enqueue, but other jobs wait behind a long list, so an import should use
+        `enqueue_many`. As with `send`, the caller is not notified if an engine rejects a job.
 
         Args:
             jobs: as for `enqueue_many`. A job whose parent is on another queue may be rejected.
