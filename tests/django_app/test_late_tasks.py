@@ -60,7 +60,7 @@ AFTER_ONE_OUTAGE = """
             assert not await is_healthy()
             allow_connections(True)
             task = await client.enqueue("orders.tasks.welcome", timeout=60)
-            print((await client.wait(task, timeout=60)).output_value)
+            print("output:", (await client.wait(task, timeout=60)).output_value)
             await until(is_healthy)
 
     asyncio.run(main())
@@ -80,7 +80,7 @@ BESIDE_OWN_JOBS = """
             await until(was_released)
             assert "not currently accepting connections" in health(app).problems["worker"]
             allow_connections(True)
-            print((await client.wait(task, timeout=60)).output_value)
+            print("output:", (await client.wait(task, timeout=60)).output_value)
             await until(is_healthy)
 
     asyncio.run(main())
@@ -91,7 +91,7 @@ WITH_A_BROKEN_MODULE = """
     async def main():
         async with running(app) as client:
             assert await client.call(own.job(), timeout=60) == "done"
-            print(health(app).problems.get("worker", "no problem"))
+            print("problem:", health(app).problems.get("worker"))
 
     asyncio.run(main())
 """
@@ -99,7 +99,7 @@ UNTIL_BROKEN = """
     app.job("own")(lambda: "done")
 
     async def is_broken():
-        return "cannot load all tasks" in health(app).problems.get("worker", "")
+        return "cannot load" in health(app).problems.get("worker", "")
 
     async def main():
         allow_connections(False)
@@ -138,28 +138,28 @@ def test_the_tasks_are_loaded_when_the_log_answers(site):
     """A module that declares a job before its query can be imported only once."""
     tasks = JOB.replace("orders.tasks.welcome", "own") + QUERY + TASK
     files = {"orders/tasks.py": tasks, "server.py": SERVER + AFTER_ONE_OUTAGE}
-    assert site(files).run("python server.py").endswith("welcome\n")
+    assert "output: welcome" in site(files).run("python server.py")
 
 
 @pytest.mark.parametrize("server", [AFTER_ONE_OUTAGE, BESIDE_OWN_JOBS], ids=["only tasks", "own jobs"])
 def test_the_tasks_are_loaded_when_only_djangos_database_was_away(site, other_database, server):
     files = {"orders/tasks.py": QUERY + TASK, "server.py": SERVER + server}
     printed = site(files, log=other_database).run("python server.py")
-    assert printed.endswith("welcome\n")
+    assert "output: welcome" in printed
     assert "declares no jobs" not in printed
 
 
 def test_so_are_the_jobs_that_only_views_import(site, other_database):
     urls = f"{QUERY}{JOB}\n    urlpatterns = []"
     files = {"orders/__init__.py": "", "urls.py": urls, "server.py": SERVER + BESIDE_OWN_JOBS}
-    assert site(files, log=other_database, tasks={}).run("python server.py").endswith("welcome\n")
+    assert "output: welcome" in site(files, log=other_database, tasks={}).run("python server.py")
 
 
-@pytest.mark.parametrize(("tasks", "problem"), [(TASKS, "Tidelog cannot load all tasks"), ({}, "no problem")])
+@pytest.mark.parametrize(("tasks", "problem"), [(TASKS, "Tidelog cannot load"), ({}, "None")])
 def test_a_broken_module_fails_the_health_only_of_a_project_with_tasks(site, tasks, problem):
     files = {"orders/tasks.py": "import nosuch", "orders/jobs.py": JOB}
     project = site(files | {"server.py": SERVER + WITH_A_BROKEN_MODULE}, tasks=tasks)
-    assert project.run("python server.py").splitlines()[-1].startswith(problem)
+    assert f"problem: {problem}" in project.run("python server.py")
 
 
 def test_an_error_behind_the_query_ends_the_imports_and_is_logged(site, other_database):

@@ -118,6 +118,9 @@ def test_processes_that_cannot_write_the_lock_file_do_not_take_turns_at_leading(
     first.write({}, works=True)
     assert second.hold()
     assert first.hold()
+    monkeypatch.undo()
+    second.write({}, works=True)
+    assert not first.hold(), "once there is room, one leader is enough"
     second.release()
 
 

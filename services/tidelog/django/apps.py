@@ -51,12 +51,6 @@ class TidelogConfig(AppConfig):
 
         complete_in_thread(app)
 
-    def has_tasks(self) -> bool:
-        """Whether `TASKS` names Tidelog's backend."""
-        from tidelog.django.completion import backend_aliases
-
-        return bool(backend_aliases())
-
     def print_records_once(self) -> None:
         """Adapt Django's console handler to the logging of Tidelog's own processes."""
         for handler in logging.getLogger("django").handlers:

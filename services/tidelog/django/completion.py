@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from types import ModuleType
 from typing import Final
 
@@ -13,7 +14,7 @@ from django.utils.module_loading import import_string
 from tidelog.app import App
 from tidelog.django.discovery import all_job_modules, database_error, import_views
 from tidelog.django.project import project_app
-from tidelog.settings import ProjectDatabaseFailed
+from tidelog.settings import ProjectDatabaseFailed, ProjectTasksFailed
 from tidelog.util.redaction import DEFAULT_REDACTOR
 
 logger = logging.getLogger("tidelog.django")
@@ -22,11 +23,13 @@ _TASK_MODULES: Final = ("django.tasks.base", "django_tasks.base")
 
 
 def complete_in_thread(loaded: App) -> None:
-    """As `complete`, but raise `ProjectDatabaseFailed` if a query of a module has failed."""
+    """As `complete`, but the type of an error says whether a query has failed, or tasks are missing."""
     try:
         complete(loaded, can_retry=True)
     except Exception as error:
         if (failure := database_error(error)) is None:
+            if _has_tasks(loaded):
+                raise ProjectTasksFailed("Tidelog cannot load the project's tasks, so none runs.") from error
             raise
         cause = DEFAULT_REDACTOR(f"{type(failure).__name__}: {failure}")
         raise ProjectDatabaseFailed(
@@ -37,6 +40,16 @@ def complete_in_thread(loaded: App) -> None:
         connections.close_all()  # no request ends in this thread, and the next try must not get a broken one
 
 
+def _has_tasks(loaded: App) -> bool:
+    """Whether tasks are meant for this application. The error that the caller raises may recur here."""
+    has_backend = False
+    with suppress(Exception):
+        has_backend = bool(_backend_aliases())
+        if has_backend and loaded is not project_app():
+            return False
+    return has_backend
+
+
 def complete(loaded: App, *, can_retry: bool = False) -> None:
     """Import all handlers. If this is the project's application, add the tasks of `django.tasks` to it."""
     if (path := _task_without_setting(all_job_modules())) is not None:
@@ -45,7 +58,7 @@ def complete(loaded: App, *, can_retry: bool = False) -> None:
             'run them as jobs, set TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}.',
             path,
         )
-    if (aliases := backend_aliases()) and loaded is project_app():
+    if (aliases := _backend_aliases()) and loaded is project_app():
         from tidelog.django.task_jobs import add_tasks
 
         add_tasks(loaded, aliases)
@@ -73,7 +86,7 @@ def _task_without_setting(modules: list[ModuleType]) -> str | None:
     return next((task.module_path for task in tasks), None)
 
 
-def backend_aliases() -> list[str]:
+def _backend_aliases() -> list[str]:
     """The aliases in `TASKS` that use Tidelog's backend or a subclass. django-tasks need not be installed."""
     aliases = []
     for alias, backend in getattr(settings, "TASKS", {}).items():

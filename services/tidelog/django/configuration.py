@@ -73,9 +73,6 @@ class DjangoProject(Project):
     def complete(self, app: object) -> None:
         apps.get_app_config("tidelog").complete_in_thread(app)
 
-    def has_tasks(self) -> bool:
-        return bool(apps.get_app_config("tidelog").has_tasks())
-
     def is_off_limits(self, postgres: str) -> bool:
         return is_testing() and postgres not in map(address_of, outbox_aliases())
 

@@ -106,5 +106,7 @@ def all_job_modules() -> list[ModuleType]:
     """All modules. Raises `SettingsError` if one cannot be imported, because its jobs would not run."""
     modules, failed = import_job_modules()
     if failed:
-        raise SettingsError("\n".join(map(str, failed))) from failed[0].error
+        errors = [each.error for each in failed]
+        cause = next(filter(database_error, errors), errors[0])  # a failed query is worth another try
+        raise SettingsError("\n".join(map(str, failed))) from cause
     return modules

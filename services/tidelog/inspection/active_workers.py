@@ -241,9 +241,10 @@ async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, n
         async for records, _ in parts:
             for record in records:
                 for value in values_in(record.value):
-                    firsts.setdefault(_wait_of(value), record.offset)
-            if min(firsts, default=inf) <= 0:
-                return False
+                    wait = _wait_of(value)
+                    if wait <= 0:
+                        return False
+                    firsts.setdefault(wait, record.offset)
     for wait, first in firsts.items():
         if await log.offset_at(commands, now / SECOND - wait) > first:
             return False

@@ -26,8 +26,6 @@ _logger: Final = logging.getLogger("tidelog")
 
 _HUNG_SECONDS: Final = 10.0
 """By then, the consumer groups have given up on the leader too."""
-_UNWRITABLE_SECONDS: Final = 30.0
-"""For so long, a leader that could not write the file leads without it. Others may lead too meanwhile."""
 
 
 class LockFile:
@@ -45,7 +43,7 @@ class LockFile:
         self._seen, self._seen_at, self._looked_at = b"", -inf, -inf
         self.problems: dict[str, str] | None = None
         self.works, self.holder = False, 0
-        self._unwritable_until = -inf
+        self._cannot_write = False
 
     @property
     def is_silent(self) -> bool:
@@ -54,7 +52,7 @@ class LockFile:
 
     def hold(self) -> bool:
         """Keep the lock or try to take it. Returns whether this process should lead."""
-        if self._is_current() or time.monotonic() < self._unwritable_until:
+        if self._is_current():
             return True
         self.release()
         try:
@@ -65,7 +63,11 @@ class LockFile:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                self._follow(file.readline())
+                line = file.readline()
+                if self._cannot_write and not line:
+                    return True  # the holder cannot write either, and will release the file at once
+                self._cannot_write = False
+                self._follow(line)
                 return False
             else:
                 self._file = file
@@ -87,8 +89,10 @@ class LockFile:
                     0,
                 )
             except OSError:  # on a full disk, the others would replace this leader again and again
-                self._unwritable_until = time.monotonic() + _UNWRITABLE_SECONDS
+                self._cannot_write = True
                 self.release()
+            else:
+                self._cannot_write = False
 
     def release(self) -> None:
         """Let another process lead."""

@@ -8,14 +8,13 @@ from enum import Enum, auto
 from typing import Final
 
 from tidelog.app import App
-from tidelog.settings import ProjectDatabaseFailed, current_project
+from tidelog.settings import ProjectDatabaseFailed, ProjectTasksFailed, current_project
 from tidelog.util.clock import Backoff, unless_stopped
 
 _logger: Final = logging.getLogger("tidelog")
 
 _RETRY_SECONDS: Final = (0.5, 5.0)
 """The first and the longest pause before the next try."""
-_BROKEN: Final = "Tidelog cannot load all tasks and jobs of the project, so some will not run."
 
 
 class _Loading(Enum):
@@ -56,12 +55,14 @@ class ProjectTasks:
             self._state = _Loading.WAITING
             self.problem = str(error)
             _logger.log(self._backoff.log_level, "%s", error)
-        except Exception:
-            # Otherwise the module may belong to Celery, and all of Tidelog's jobs may run.
-            if self.is_waiting or project.has_tasks():
-                self.problem = _BROKEN
+        except ProjectTasksFailed as error:
             self._state = _Loading.BROKEN
-            _logger.exception(_BROKEN)
+            self.problem = str(error)
+            _logger.exception(self.problem)
+        except Exception:
+            self._state = _Loading.BROKEN
+            self.problem = None  # the module may belong to Celery, and all of Tidelog's jobs may run
+            _logger.exception("Tidelog cannot load all tasks and jobs of the project, so some may not run.")
         else:
             self._state = _Loading.LOADED
             self.problem = None

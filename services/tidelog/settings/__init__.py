@@ -9,6 +9,7 @@ from tidelog.settings.errors import SettingsError
 from tidelog.settings.project import (
     Project,
     ProjectDatabaseFailed,
+    ProjectTasksFailed,
     current_project,
     edition_in_force,
     use_project,
@@ -23,6 +24,7 @@ __all__ = [
     "Duration",
     "Project",
     "ProjectDatabaseFailed",
+    "ProjectTasksFailed",
     "Settings",
     "SettingsError",
     "current_project",

@@ -13,6 +13,10 @@ class ProjectDatabaseFailed(TidelogError):
     """A module of the project could not be imported, because its query failed. A later try may succeed."""
 
 
+class ProjectTasksFailed(TidelogError):
+    """The project has tasks, and none of them can run, because loading them has raised the cause."""
+
+
 class Project(ABC):
     """The settings of a web framework, as a further source. `tidelog.django` has one.
 
@@ -42,12 +46,8 @@ class Project(ABC):
     def complete(self, app: object) -> None:
         """Add the jobs that the project declares elsewhere to an `App`. Call it in a thread of a pool.
 
-        Raises `ProjectDatabaseFailed`, `SettingsError`, or any error of the project's modules.
+        Raises `ProjectDatabaseFailed`, `ProjectTasksFailed`, or any error of a project without tasks.
         """
-
-    @abstractmethod
-    def has_tasks(self) -> bool:
-        """Whether the project has tasks, which get their handlers only if `complete` succeeds."""
 
     @abstractmethod
     def is_off_limits(self, postgres: str) -> bool:

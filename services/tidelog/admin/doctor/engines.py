@@ -190,7 +190,7 @@ class PartitionStatus:
 
     Attributes:
         engine, projector: the id of the process that serves it, or None if there is none.
-        pending: commands and messages that the engine has not processed. An upper bound on Kafka.
+        pending: records of commands and messages that the engine has not processed. An upper bound on Kafka.
     """
 
     partition: int

@@ -83,7 +83,7 @@ class ReasonCode(StrEnum):
     RUNNING = "running"
     """A worker runs the job. `worker_id`, `attempt`, `since`, `lease_expiry`, `last_seen` of the worker."""
     WORKER_SILENT = "worker_silent"
-    """The job's worker stopped renewing the lease. Details as for `running`."""
+    """The lease was not renewed when that was due. Details as for `running`."""
     LEASE_OVERDUE = "lease_overdue"
     """The lease has ended, and no engine has renewed or expired it yet. Details as for `running`."""
     CANCEL_REQUESTED = "cancel_requested"

@@ -337,7 +337,8 @@ def _leased(snapshot: Evidence, job: JobRecord) -> Reason:
         code = ReasonCode.WORKER_SILENT
         sentence = (
             f"Worker {owner} runs attempt {job.attempt}, but was last seen {ago(last_seen, now)}. If it does "
-            f"not respond, another worker can claim the job at {at(expiry)}, in {span(now, expiry)}."
+            f"not respond, another worker can claim the job at {at(expiry)}, in {span(now, expiry)}. "
+            "Its heartbeats may also be waiting for an engine that is behind."
         )
     else:
         code = ReasonCode.RUNNING

@@ -357,8 +357,8 @@ class Attempts:
         else:
             logger.error(
                 "The outcome of job %s, attempt %d (%s), was not confirmed before its lease expired, so the "
-                "job may run again. Either this process stalled, or no engine serves the queue: see "
-                "`tidelog doctor`.",
+                "job may run again. This process stalled, the log did not take the report, or an engine "
+                "before 0.11.0 did not answer: see `tidelog doctor`.",
                 outcome.job_id,
                 outcome.attempt,
                 outcome.TYPE,

@@ -52,7 +52,7 @@ class Phase(Enum):
     RUNNING = "running"
     """The handler runs, or will start soon."""
     REPORTED = "reported"
-    """The outcome was reported. The lease is renewed until an engine confirms it."""
+    """The outcome was reported. The lease is renewed until an engine confirms it, or the wait ends."""
     CLOSED = "closed"
     """Nothing is left to report. The handler may still run."""
 
