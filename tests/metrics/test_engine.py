@@ -146,6 +146,8 @@ async def test_a_repeated_report_is_not_counted_as_stale(house: House) -> None:
             await house.ask(enqueue(f"mail/{key}", command_id=f"enqueue {key}"))
             await house.ask(claim("mail", "w", command_id=f"claim {key}"))
             house.clock.advance(seconds)
+            if seconds:
+                await house.until_step(f"lease_expired mail/{key}")
             await house.send(*[report("w", success(f"mail/{key}", 1), command_id=key)] * 3)
         await house.ask(enqueue("mail/last", command_id="last"))
         await eventually(lambda: value("transitions_total", queue="mail", type="enqueued") == 3)

@@ -129,6 +129,7 @@ async def test_an_engine_continues_where_another_stopped(house: House) -> None:
     assert replies == ["Ok", "Ok"], "a repeated command gets the same reply"
     house.clock.advance(30)
     async with house.running():
+        await house.until_step("lease_expired q/a")
         (job,) = (await house.ask(claim("q", "v", command_id="10")))["jobs"]
         assert job["job_id"] == "q/b"
     assert (await house.steps())[-2:] == ["lease_expired q/a", "leased q/b"]
@@ -509,5 +510,6 @@ async def test_a_replaced_job_does_not_come_back_after_a_crash(house: House) -> 
         await killed(task)
     house.clock.advance(3_600)
     async with house.running():
+        await house.until_step("lease_expired q/old")
         assert (await house.ask(cancel("q/old", command_id="6")))["result"] == "NotCancellable"
     assert (await house.transitions())[-1]["terminal_cause"] == "replaced-by:q/new"
