@@ -29,7 +29,8 @@ def complete_in_thread(loaded: App) -> None:
     except Exception as error:
         if (failure := database_error(error)) is None:
             if _has_tasks(loaded):
-                raise ProjectTasksFailed("Tidelog cannot load the project's tasks, so none runs.") from error
+                message = f"Tidelog cannot load the project's tasks, so none runs: {error}"
+                raise ProjectTasksFailed(DEFAULT_REDACTOR(message)) from error
             raise
         cause = DEFAULT_REDACTOR(f"{type(failure).__name__}: {failure}")
         raise ProjectDatabaseFailed(

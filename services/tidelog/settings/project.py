@@ -6,14 +6,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from tidelog.editions import EDITIONS, Edition
-from tidelog_events.errors import TidelogError
+from tidelog.settings.errors import SettingsError
 
 
-class ProjectDatabaseFailed(TidelogError):
+class ProjectDatabaseFailed(SettingsError):
     """A module of the project could not be imported, because its query failed. A later try may succeed."""
 
 
-class ProjectTasksFailed(TidelogError):
+class ProjectTasksFailed(SettingsError):
     """The project has tasks, and none of them can run, because loading them has raised the cause."""
 
 
