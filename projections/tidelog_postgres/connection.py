@@ -18,11 +18,11 @@ from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
 from tidelog_postgres.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 from tidelog_postgres.jit import PooledConnection
-from tidelog_postgres.sparing import (
-    SPARING_CONNECTIONS,
-    SPARING_IDLE_SECONDS,
-    StatementTurns,
-    turns_if_sparing,
+from tidelog_postgres.small_pools import (
+    SMALL_POOL_CONNECTIONS,
+    SMALL_POOL_IDLE_SECONDS,
+    StatementLimiter,
+    limiter_for_new_pool,
 )
 
 if TYPE_CHECKING:
@@ -49,13 +49,18 @@ class Postgres:
 
     Args:
         retry_seconds: how long to retry after a lost connection, before `ProjectionUnavailable`.
-        turns: those of a sparing pool.
+        limiter: limits the concurrent statements, if the pool is small.
     """
 
     def __init__(
-        self, pool: Pool, connector: Connector, *, retry_seconds: float, turns: StatementTurns | None = None
+        self,
+        pool: Pool,
+        connector: Connector,
+        *,
+        retry_seconds: float,
+        limiter: StatementLimiter | None = None,
     ) -> None:
-        self._turn = nullcontext if turns is None else turns.take
+        self._permit = nullcontext if limiter is None else limiter.permit
         self._pool = pool
         self.connector = connector
         self.address = connector.address.shown
@@ -91,12 +96,12 @@ class Postgres:
             else:  # a plan that was kept from a quiet time would scan the tables during a burst
                 await connection.execute("SET plan_cache_mode = force_custom_plan")
 
-        turns = turns_if_sparing(at_once=2)  # unlike appends to the log, reads are not sent in batches
+        limiter = limiter_for_new_pool(permits=2)  # unlike appends to the log, reads are not sent in batches
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
             min_size=0,
-            max_size=min(max_connections, SPARING_CONNECTIONS) if turns else max_connections,
-            max_inactive_connection_lifetime=SPARING_IDLE_SECONDS if turns else _IDLE_SECONDS,
+            max_size=min(max_connections, SMALL_POOL_CONNECTIONS) if limiter else max_connections,
+            max_inactive_connection_lifetime=SMALL_POOL_IDLE_SECONDS if limiter else _IDLE_SECONDS,
             connect=connector.connect,
             init=set_up,
             reset=_keep_session,
@@ -114,7 +119,7 @@ class Postgres:
                 failure.is_refusal = is_refusal(error)
                 raise failure from error
             raise
-        return cls(pool, connector, retry_seconds=retry_seconds, turns=turns)
+        return cls(pool, connector, retry_seconds=retry_seconds, limiter=limiter)
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work` on a connection. If the connection is lost, run it again on another one.
@@ -129,7 +134,7 @@ class Postgres:
 
         async def attempt() -> T:
             with self.connector.watching():
-                async with self._turn(), self._acquire() as connection:
+                async with self._permit(), self._acquire() as connection:
                     return await work(connection)
 
         try:
@@ -142,7 +147,7 @@ class Postgres:
         """Lend a connection for work that is not idempotent. Raises as `run` does, but never retries."""
         try:
             with self.connector.watching():
-                async with self._turn(), self._acquire() as connection:
+                async with self._permit(), self._acquire() as connection:
                     yield connection
         except ERRORS as error:
             raise self._explained(error) from error
@@ -178,7 +183,7 @@ class Postgres:
             raise ConnectionResetError(f"the connection was lost: {error}") from error
 
     async def _take_connection(self) -> PoolConnectionProxy[asyncpg.Record]:
-        while True:  # each turn closes a connection, and a new one is usable
+        while True:  # each round closes a connection, and a new one is usable
             connection = await self._pool.acquire(timeout=_CONNECT_SECONDS)
             proxied = cast("asyncpg.Connection[asyncpg.Record]", connection)
             if _is_lost(connection) or await self.connector.is_usable(proxied):

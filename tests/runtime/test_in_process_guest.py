@@ -24,7 +24,7 @@ from tidelog.monitor.app import Access, monitor_app
 from tidelog.roles.worker.engines import Engines
 from tidelog.runtime.connections import open_log
 from tidelog.testing import Harness
-from tidelog_postgres.sparing import sparing_connections
+from tidelog_postgres.small_pools import small_pools
 from tidelog_projections.projection import Projection
 
 
@@ -306,9 +306,9 @@ async def test_the_start_and_doctor_warn_close_to_a_limit_of_connections(setting
 @pytest.mark.parametrize("kind", ["log", "tables"])
 async def test_statements_share_a_connection_unless_one_is_stuck(settings, monkeypatch, kind):
     for module in ("tidelog.log.postgres.session", "tidelog_postgres.connection"):
-        monkeypatch.setattr(f"{module}.SPARING_IDLE_SECONDS", 1)
+        monkeypatch.setattr(f"{module}.SMALL_POOL_IDLE_SECONDS", 1)
     async with AsyncExitStack() as stack:
-        stack.enter_context(sparing_connections())
+        stack.enter_context(small_pools())
         own = await asyncpg.connect(settings.postgres)
         stack.push_async_callback(own.close)
         opened = open_log(settings) if kind == "log" else await Projection.connect(settings.postgres)
@@ -320,9 +320,9 @@ async def test_statements_share_a_connection_unless_one_is_stuck(settings, monke
                 0
             ][0]
 
-        monkeypatch.setattr("tidelog_postgres.sparing._PATIENCE_SECONDS", SECONDS)
+        monkeypatch.setattr("tidelog_postgres.small_pools._PATIENCE_SECONDS", SECONDS)
         assert len(set(await asyncio.gather(*(backend() for _ in range(20))))) == (1 if kind == "log" else 2)
-        monkeypatch.setattr("tidelog_postgres.sparing._PATIENCE_SECONDS", 0.01)
+        monkeypatch.setattr("tidelog_postgres.small_pools._PATIENCE_SECONDS", 0.01)
         await own.execute("SELECT pg_advisory_lock(1)")
         stuck = asyncio.create_task(backend("pg_advisory_xact_lock(1)"))
         others = set(await asyncio.gather(*(backend("pg_sleep(0.02)") for _ in range(20))))

@@ -29,7 +29,7 @@ from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_postgres.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_postgres.jit import without_jit
 from tidelog_postgres.migration import Schema, upgrade
-from tidelog_postgres.sparing import SPARING_CONNECTIONS, SPARING_IDLE_SECONDS, turns_if_sparing
+from tidelog_postgres.small_pools import SMALL_POOL_CONNECTIONS, SMALL_POOL_IDLE_SECONDS, limiter_for_new_pool
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -141,8 +141,10 @@ class Session:
         self.traffic = Traffic()
         self._purpose = purpose
         self._connector = connector
-        self._turns = turns_if_sparing(at_once=1)
-        self._size = SPARING_CONNECTIONS - (listener is not None) if self._turns else _MAX_CONNECTIONS
+        self._limiter = limiter_for_new_pool(permits=1)
+        self._size = _MAX_CONNECTIONS
+        if self._limiter is not None:  # the listener is one of the connections of a small pool
+            self._size = SMALL_POOL_CONNECTIONS if listener is None else SMALL_POOL_CONNECTIONS - 1
         self._places = asyncio.Semaphore(self._size)
         self._has_many_readers = False
         self._listener_is_taken = False
@@ -312,9 +314,9 @@ class Session:
             LogError: Postgres rejected it, and it was rolled back.
             OutcomeUnknown: the connection was lost, or was silent for `timeout` seconds.
         """
-        if self._turns is None:
+        if self._limiter is None:
             return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
-        async with self._turns.take():
+        async with self._limiter.permit():
             if self._listener_is_taken or not self._has_listener:
                 return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
             self._listener_is_taken = True
@@ -377,9 +379,9 @@ class Session:
         self._places = asyncio.Semaphore(self._size)
 
     def hurry(self) -> None:
-        """Use all connections for a moment, even if the session is sparing."""
-        if self._turns is not None:
-            self._turns.hurry()
+        """Use all connections for a moment, even if the pool is small."""
+        if self._limiter is not None:
+            self._limiter.hurry()
 
     def check_open(self) -> None:
         """Raise `LogUnavailable` after `close`."""
@@ -436,7 +438,7 @@ class Session:
         del self._free[: self._unused]
         self._unused = len(self._free)
         loop = asyncio.get_running_loop()
-        seconds = SPARING_IDLE_SECONDS if self._turns else _IDLE_SECONDS
+        seconds = SMALL_POOL_IDLE_SECONDS if self._limiter else _IDLE_SECONDS
         self._closing = loop.call_later(seconds, self._close_unused) if self._free else None
 
     # Notifications
