@@ -1,12 +1,35 @@
 """Cancels many jobs without starting or missing one (docs/contract/client.md#cancelling-a-list).
 
-The end of a job starts those that wait for it. So the stages of a cancel go through the AwaitingParent jobs,
-then the Scheduled ones, and last those that hold a worker or a limit. Within a page, a job comes after all
-selected jobs that wait for it, wherever these are in the list. A caller brings its children along, because
-its end would take them out of the list uncounted.
+The end of a job can start others in two ways: it releases the jobs that wait for it, and it frees a worker or
+a limit for a job that is due. So a job is cancelled only after the selected jobs that its end could start.
 
-A job that runs or fails moves within the list, past the cursor. So the last stages are sweeps over what is
-left, until one finds nothing to cancel. They begin with the earliest job, since jobs mostly move forward.
+**Stages.** A cancel goes through the list several times, in this order:
+
+1. The AwaitingParent jobs. They hold no worker, and once they are gone, the end of a parent releases none.
+2. The Scheduled jobs. Once they are gone, none of them can take a worker or a limit that becomes free.
+3. The Leased jobs, whose workers are asked to stop. No selected job is left to take their place.
+4. Sweeps through all these states, until a sweep finds nothing to cancel. A job that runs or fails meanwhile
+   moves within the list, past the cursor or into an earlier stage, and only a sweep finds it there.
+
+Stages 1 to 3 begin with the latest job, and are left out if the filters do not name their state. A sweep
+begins with the earliest job, since jobs mostly move forward.
+
+**Phases.** A stage goes page by page, and each page passes through five phases:
+
+1. Read the page from Postgres. Undos are *spared*: they are counted, but left to clean up after their job.
+2. Select the jobs that already matched at the snapshot. The others are only counted, as `newer`.
+3. Order them in *waves*, because jobs of one state may also wait for each other. A job comes after all
+   selected jobs that wait for it, even if these have to be fetched from other pages. A caller brings its
+   children along, because its end would take them out of the list uncounted.
+4. Send the waves, each only after the replies to the one before it.
+5. Advance the cursor past the page, and after the last page to the next stage.
+
+Only phase 4 changes jobs, so phases 1 to 3 are repeated with a smaller page until it fits the call's limit.
+If the limit still ends a call between two commands, the cursor stays before the page. The next call then
+plans the rest of that page again, so the order also holds across calls.
+
+The order protects only the selected jobs, and only from this cancel: a due job may still get a worker that
+was free anyway. The contract lists the other exceptions.
 """
 
 from __future__ import annotations
@@ -39,9 +62,11 @@ _logger = logging.getLogger("tidelog.client.client")
 CURSOR_MARK: Final = "~"
 """Tells the cursor of a cancel from that of a list."""
 STATE_ORDER: Final = (JobState.AWAITING_PARENT, JobState.SCHEDULED, JobState.LEASED)
+"""The states of the stages before the sweeps."""
 _WITH_SPARED: Final = re.compile(r"(.+)\.([0-9]{1,18})")
 """A cursor ends with the number of undos only if there are any, so that 0.9.0 can read the others."""
 _MAX_TRIES: Final = 3
+"""A job that keeps changing gets so many commands in a row, and is then left to a sweep."""
 _MAX_SWEEPS: Final = 10
 """A job that changes faster than Postgres shows it is reported after so many sweeps."""
 
@@ -54,11 +79,12 @@ class _Place:
         snapshot: the jobs that it selects.
         is_confirmed: whether that snapshot comes from a dry run.
         reported: how many jobs the results of earlier calls have counted.
+        stage: how many stages are complete. Each sweep is a stage.
         cursor: the next page of the stage.
         newer: how many jobs this sweep, or the stages before the first sweep, have not selected.
         has_sent: whether this stage has sent a command.
         is_ahead: whether the last page has cancelled jobs of later pages, which Postgres must show first.
-        spared: as `newer`, for the undos.
+        spared: how many undos this sweep, or the stages before the first sweep, have left alone.
     """
 
     snapshot: str = ""
@@ -70,6 +96,58 @@ class _Place:
     has_sent: bool = False
     is_ahead: bool = False
     spared: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _StagePage:
+    """One page of a stage, as phase 1 has read it.
+
+    Attributes:
+        filters: the filters of the stage.
+        jobs: all jobs of the page.
+        candidates: those that are within the cancel's reach, and are no undos.
+        undos: those that are within its reach, but are spared.
+        after: the cursor of the next page. None at the end of the stage.
+    """
+
+    filters: JobFilter
+    jobs: list[JobSummary]
+    candidates: list[JobSummary]
+    undos: list[JobSummary]
+    after: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class _PagePlan:
+    """The cancels that a page needs, in their order.
+
+    Attributes:
+        selected: the page's own jobs that are to be cancelled.
+        waves: the jobs that were not sent yet, including waiters and children from other pages.
+        has_children: whether a caller has brought children along.
+    """
+
+    page: _StagePage
+    selected: list[JobSummary]
+    waves: list[list[JobSummary]]
+    has_children: bool
+
+    @property
+    def unsent(self) -> int:
+        """How many jobs the waves still have."""
+        return sum(map(len, self.waves))
+
+    @property
+    def passed_over(self) -> int:
+        """How many jobs of the page count towards the limit without being cancelled. Undos do not count."""
+        return len(self.page.jobs) - len(self.selected) - len(self.page.undos)
+
+    def take(self, most: int) -> list[JobSummary]:
+        """Remove the next jobs that may be sent together. They all belong to one wave."""
+        wave = next(filter(None, self.waves), [])
+        jobs = wave[:most]
+        del wave[:most]
+        return jobs
 
 
 class Cancellation:
@@ -98,19 +176,21 @@ class Cancellation:
         self._snapshot: BulkSnapshot | None = None
         self._start: tuple[int, str] | None = None
         self._changed: dict[JobId, Result] = {}  # a sweep may still cancel them
-        self._stopping: set[JobId] = set()
-        self._is_behind = False
+        self._stopping: set[JobId] = set()  # the running jobs that this call has asked to stop
+        self._is_behind = False  # whether this call has given up waiting for Postgres
+        self._last_page_had_undos = False
 
     def begin(self, snapshot: BulkSnapshot, reported: int = 0, *, is_confirmed: bool = False) -> None:
         """Select the jobs of a snapshot. Raises `InvalidQuery` if its start belongs to other filters."""
-        self._snapshot, self._place = snapshot, _Place(str(snapshot), is_confirmed, reported)
+        self._snapshot = snapshot
+        self._place = _Place(str(snapshot), is_confirmed, reported)
         if snapshot.start is not None:
             at, job_id = read_cursor(snapshot.start, self._timeless, (int, str))
             self._start = int(at), str(job_id)
-        since, until = snapshot.end and snapshot.end[0], self._start and self._start[0] + 1
-        self._filters = msgspec.structs.replace(snapshot, since=since, until=until).narrow(
-            snapshot.narrow(self._filters)
-        )
+        since = None if snapshot.end is None else snapshot.end[0]
+        until = None if self._start is None else self._start[0] + 1
+        reach = msgspec.structs.replace(snapshot, since=since, until=until)
+        self._filters = reach.narrow(snapshot.narrow(self._filters))
 
     def resume(self, after: str, known: BulkSnapshot | None) -> None:
         """Continue at the `after` of a result. Raises `InvalidQuery` if that belongs to other filters."""
@@ -123,81 +203,68 @@ class Cancellation:
 
     async def run(self, total: BulkResult, limit: int | None = None) -> AsyncIterator[BulkResult]:
         """Cancel until `limit` jobs were looked at. Yields the result so far, and at last the final one."""
-        place, model = self._place, await self._access.reads.model()
+        model = await self._access.reads.model()
         left = sys.maxsize if limit is None else limit
-        size, undos = MAX_PAGE, list[JobSummary]()
-        while True:
-            if place.is_ahead:
-                await self._catch_up()
-            is_sweep = place.stage not in range(len(self._states))
-            stage = replace(self._filters, order=JobOrder.EARLIEST if is_sweep else JobOrder.LATEST)
-            stage = stage if is_sweep else replace(stage, states=(self._states[place.stage],))
-            size = left if 0 < left < size and not undos else size  # many more undos may follow
-            page = await model.page(stage, limit=size, after=place.cursor or None)
-            found = self._in_reach(page.jobs, asks_again=not is_sweep and self._snapshot is not None)
-            found, undos = await self._access.spare(CANCEL, found)
-            if found and left <= 0:  # only now is it known that another call is needed
-                break
-            if len(found) > left > 0:
-                size = page.jobs.index(found[left])
+        while plan := await self._plan_next_page(model, left, may_postpone=total.matched > 0):
+            self._place.is_ahead = plan.unsent > len(plan.selected)
+            while jobs := plan.take(left):
+                total = await self._send(total, jobs)
+                left -= self._count_towards_limit(jobs)
+                yield self._result(total, is_last=False)
+            if plan.unsent:  # the limit is used up, so the cursor stays before this page
                 continue
-            selected = await self._selected(found)
-            waves = await self._waves(selected, stage)
-            children = await self._children(waves)
-            waves = await self._waves(selected + children, stage) if children else waves
-            needed = sum(map(len, waves))
-            if children and needed > left:  # the limit should not part them from their callers
-                if size := len(selected) // 2:
-                    continue
-                if total.matched:
-                    break
-            size, place.is_ahead = MAX_PAGE, needed > len(selected)
-            for wave in waves:
-                while jobs := wave[:left]:
-                    del wave[:left]
-                    total = await self._send(total, jobs)
-                    # Stale tables show the jobs of earlier calls again, which must not use up each limit.
-                    left -= sum(not (self._is_behind and job.job_id in self._changed) for job in jobs)
-                    yield self._result(total, is_last=False)
-            if not any(waves):  # otherwise the next call reads this page again
-                left -= len(page.jobs) - len(selected) - len(undos)
-                place.spared += len(undos)
-                place.newer += len(found) - len(selected)
-                place.cursor = page.after or ""
-                if page.after is None and not await self._next_stage():
-                    yield self._result(total, is_last=True)
-                    return
+            left -= plan.passed_over
+            self._advance_past(plan)
+            if plan.page.after is None and not await self._next_stage():
+                yield self._result(total, is_last=True)
+                return
         yield self._result(total, is_last=False)
 
-    async def _next_stage(self) -> bool:
-        """Go to the next stage. Returns False if there is none."""
-        place = self._place
-        sweeps = place.stage + 1 - len(self._states)
-        if sweeps > 0 and (not place.has_sent or (sweeps >= _MAX_SWEEPS and self._snapshot is not None)):
-            return False
-        if sweeps >= 0:
-            if not await self._catch_up():
-                return False
-            place.newer = place.spared = 0
-        place.stage, place.has_sent = place.stage + 1, False
-        return True
+    async def _plan_next_page(self, model: ReadModel, left: int, *, may_postpone: bool) -> _PagePlan | None:
+        """Phases 1 to 3, for a page that fits what is `left` of the limit. None leaves it to the next call.
 
-    async def _catch_up(self) -> bool:
-        """Whether Postgres shows the commands so far. A cancel is urgent, so it also works without that."""
-        try:
-            if not self._is_behind:
-                await self._access.catch_up()
-        except ProjectionBehind:
-            if self._snapshot is None:
-                raise
-            self._is_behind = True
-            _logger.warning(
-                "Postgres is behind, so this cancel may miss jobs. Repeat it when Postgres is current."
-            )
-        return not self._is_behind
+        The limit should not part children from their caller. If a single caller has too many, it is left to
+        the next call, but only if this call `may_postpone` it because it has made some progress.
+        """
+        size = MAX_PAGE
+        while True:
+            page = await self._read_page(model, size, left)
+            if page.candidates and left <= 0:  # only now is it known that another call is needed
+                return None
+            if len(page.candidates) > left > 0:
+                size = page.jobs.index(page.candidates[left])
+                continue
+            selected = await self._select(page.candidates)
+            plan = await self._order(page, selected)
+            if not plan.has_children or plan.unsent <= left:
+                return plan
+            if len(selected) <= 1:
+                return None if may_postpone else plan
+            size = len(selected) // 2
+
+    async def _read_page(self, model: ReadModel, size: int, left: int) -> _StagePage:
+        """Phase 1: read at most `size` jobs of the current stage, at the cursor."""
+        if self._place.is_ahead:
+            await self._catch_up()
+        is_sweep = self._place.stage not in range(len(self._states))
+        if is_sweep:
+            filters = replace(self._filters, order=JobOrder.EARLIEST)
+        else:
+            filters = replace(self._filters, order=JobOrder.LATEST, states=(self._states[self._place.stage],))
+        # Undos do not count towards the limit, and many more may follow, so they are read in whole pages.
+        if left > 0 and not self._last_page_had_undos:
+            size = min(size, left)
+        page = await model.page(filters, limit=size, after=self._place.cursor or None)
+        in_reach = self._in_reach(page.jobs, asks_again=not is_sweep and self._snapshot is not None)
+        candidates, undos = await self._access.spare(CANCEL, in_reach)
+        self._last_page_had_undos = bool(undos)
+        return _StagePage(filters, page.jobs, candidates, undos, page.after)
 
     def _in_reach(self, jobs: Iterable[JobSummary], *, asks_again: bool = False) -> list[JobSummary]:
-        """The jobs between the start and the end of the snapshot. `asks_again`: even those that will stop."""
+        """The jobs between the start and the end of the snapshot, except those that were asked to stop.
+
+        With `asks_again`, a job that somebody else has asked to stop is included, so that it is counted once.
+        """
         return [
             job
             for job in jobs
@@ -211,9 +278,11 @@ class Cancellation:
         is_touched = self._snapshot is not None and job.sequence > self._snapshot.position(job)
         return job.job_id in self._stopping or (is_touched and self._place.reported > 0)
 
-    async def _selected(self, jobs: list[JobSummary]) -> list[JobSummary]:
-        """Of some jobs that match now, those that are known to have matched at the snapshot."""
-        snapshot, filters, is_confirmed = self._snapshot, self._filters, self._place.is_confirmed
+    async def _select(self, jobs: list[JobSummary]) -> list[JobSummary]:
+        """Phase 2: of some jobs that match now, those that are known to have matched at the snapshot."""
+        snapshot = self._snapshot
+        filters = self._filters
+        is_confirmed = self._place.is_confirmed
         if snapshot is None:
             return jobs
         old = [job for job in jobs if job.enqueue_sequence <= snapshot.position(job)]
@@ -230,20 +299,13 @@ class Cancellation:
             )
         return [job for job in old if job.job_id not in moved or before.get(job.job_id) in filters.states]
 
-    async def _read_selected(self, job_ids: Collection[JobId]) -> list[JobSummary]:
-        """Read jobs outside the page. They may be jobs that this cancel has already ended."""
-        if not job_ids:
-            return []
-        await self._catch_up()
-        found = await (await self._access.reads.model()).among(self._filters, job_ids)
-        found, _ = await self._access.spare(CANCEL, self._in_reach(found))
-        return await self._selected(found)
-
-    async def _children(self, waves: list[list[JobSummary]]) -> list[JobSummary]:
-        """The selected jobs that the engine ends with these. Asking a job to stop again ends none."""
-        callers = {job.job_id for wave in waves for job in wave if job.attempt and not job.cancel_requested}
-        model = await self._access.reads.model()
-        return await self._read_selected(await model.children(callers) if callers else ())
+    async def _order(self, page: _StagePage, selected: list[JobSummary]) -> _PagePlan:
+        """Phase 3: put the selected jobs of a page into waves, with their waiters and their children."""
+        waves = await self._waves(selected, page.filters)
+        children = await self._children(waves)
+        if children:
+            waves = await self._waves(selected + children, page.filters)
+        return _PagePlan(page, selected, waves, has_children=bool(children))
 
     async def _waves(self, jobs: list[JobSummary], stage: JobFilter) -> list[list[JobSummary]]:
         """Some jobs, and the selected ones that wait for them, in the order of their cancels."""
@@ -257,34 +319,109 @@ class Cancellation:
         order = in_waves(by_id, waiters, by_id)
         return [[by_id[job_id] for job_id in wave if job_id in by_id] for wave in order]
 
+    async def _children(self, waves: list[list[JobSummary]]) -> list[JobSummary]:
+        """The selected jobs that the engine ends with these. Asking a job to stop again ends none."""
+        callers = {job.job_id for wave in waves for job in wave if job.attempt and not job.cancel_requested}
+        model = await self._access.reads.model()
+        return await self._read_selected(await model.children(callers) if callers else ())
+
+    async def _read_selected(self, job_ids: Collection[JobId]) -> list[JobSummary]:
+        """Phases 1 and 2 for jobs that are named by their ids. This cancel may already have ended some."""
+        if not job_ids:
+            return []
+        await self._catch_up()
+        found = await (await self._access.reads.model()).among(self._filters, job_ids)
+        found, _ = await self._access.spare(CANCEL, self._in_reach(found))
+        return await self._select(found)
+
     async def _send(self, total: BulkResult, jobs: list[JobSummary]) -> BulkResult:
-        """Cancel jobs. Those that have changed are tried again at once, before the next wave wakes them."""
+        """Phase 4: cancel jobs of one wave, and wait for the replies.
+
+        An engine refuses to cancel a job that has changed since it was read. If such a job is still selected,
+        it is tried again at once, before the next wave wakes it.
+        """
         self._place.has_sent = True
         for tries in range(1, _MAX_TRIES + 1):
             sent = await self._access.send(CANCEL, jobs, self._actor, self._prefix)
             results = {job.job_id: result for job, result in zip(jobs, sent, strict=True)}
-            changed = [job_id for job_id in results if results[job_id] is Result.CHANGED]
-            if is_current := changed and await self._catch_up():
+            changed = _changed_among(results)
+            can_read_changes = bool(changed) and await self._catch_up()
+            if can_read_changes:
                 results |= await ended_by_callers(await self._access.reads.model(), changed)
-            changed, decided = [], {}
-            for job in jobs:
-                self._changed.pop(job.job_id, None)
-                if (result := results[job.job_id]) is Result.CHANGED:
-                    changed.append(job.job_id)
-                    continue
-                decided[job.job_id] = result
-                if result is Result.CANCELLATION_REQUESTED:
-                    self._stopping.add(job.job_id)
-                if result in CANCEL.done:
-                    self._on_cancel(job)
-            self._changed |= dict.fromkeys(changed, Result.CHANGED)
-            total = add_results(total, CANCEL, decided, list(decided.values()))
-            if not (jobs := await self._read_selected(changed) if is_current and tries < _MAX_TRIES else []):
+            total = self._note_results(total, jobs, results)
+            if not can_read_changes or tries == _MAX_TRIES:
+                break
+            jobs = await self._read_selected(_changed_among(results))
+            if not jobs:
                 break
             self._place.is_ahead = True
         return total
 
+    def _note_results(
+        self, total: BulkResult, jobs: list[JobSummary], results: Mapping[JobId, Result]
+    ) -> BulkResult:
+        """Add the final results to `total`. Changed jobs are kept apart, since a later try may succeed."""
+        decided: dict[JobId, Result] = {}
+        for job in jobs:
+            self._changed.pop(job.job_id, None)
+            result = results[job.job_id]
+            if result is Result.CHANGED:
+                self._changed[job.job_id] = result
+                continue
+            decided[job.job_id] = result
+            if result is Result.CANCELLATION_REQUESTED:
+                self._stopping.add(job.job_id)
+            if result in CANCEL.done:
+                self._on_cancel(job)
+        return add_results(total, CANCEL, decided, list(decided.values()))
+
+    def _count_towards_limit(self, sent: list[JobSummary]) -> int:
+        """Stale tables show the jobs of earlier calls again, which must not use up each call's limit."""
+        if not self._is_behind:
+            return len(sent)
+        return len([job for job in sent if job.job_id not in self._changed])
+
+    def _advance_past(self, plan: _PagePlan) -> None:
+        """Phase 5: move the cursor past a page whose waves were all sent, and count the jobs that remain."""
+        self._place.spared += len(plan.page.undos)
+        self._place.newer += len(plan.page.candidates) - len(plan.selected)
+        self._place.cursor = plan.page.after or ""
+
+    async def _next_stage(self) -> bool:
+        """Go to the next stage. Returns False if the cancel is over."""
+        place = self._place
+        next_stage = place.stage + 1
+        sweeps_done = next_stage - len(self._states)
+        if sweeps_done > 0 and not place.has_sent:  # this sweep has found nothing to cancel
+            return False
+        if sweeps_done >= _MAX_SWEEPS and self._snapshot is not None:
+            return False
+        if next_stage >= len(self._states):  # a sweep follows
+            if not await self._catch_up():  # it would only find the same jobs again
+                return False
+            # The sweep meets the jobs that were left alone again, and counts them anew.
+            place.newer = 0
+            place.spared = 0
+        place.stage = next_stage
+        place.has_sent = False
+        return True
+
+    async def _catch_up(self) -> bool:
+        """Whether Postgres shows the commands so far. A cancel is urgent, so it also works without that."""
+        try:
+            if not self._is_behind:
+                await self._access.catch_up()
+        except ProjectionBehind:
+            if self._snapshot is None:
+                raise
+            self._is_behind = True
+            _logger.warning(
+                "Postgres is behind, so this cancel may miss jobs. Repeat it when Postgres is current."
+            )
+        return not self._is_behind
+
     def _result(self, total: BulkResult, *, is_last: bool) -> BulkResult:
+        """The result for the caller. Unless it is the last, its `after` holds the place of the cancel."""
         total = add_results(total, CANCEL, self._changed, list(self._changed.values()))
         place = replace(self._place, reported=self._place.reported + total.matched)
         if not is_last:
@@ -295,6 +432,10 @@ class Cancellation:
         return replace(
             total, after=None, newer=place.newer, spared=place.spared, changed=total.changed + missing
         )
+
+
+def _changed_among(results: Mapping[JobId, Result]) -> list[JobId]:
+    return [job_id for job_id, result in results.items() if result is Result.CHANGED]
 
 
 async def ended_by_callers(model: ReadModel, job_ids: Collection[JobId]) -> dict[JobId, Result]:
@@ -313,29 +454,34 @@ def in_waves(
 ) -> list[list[JobId]]:
     """Some jobs and all that wait for them, each after its waiters. A cycle is cut anywhere.
 
-    A job begins a new wave, unless its waiter is `known` to be AwaitingParent in the same partition. One
-    engine decides those in their order, and a round trip for each would let a running chain run on.
-    It does not recurse, since chains may be long.
+    A job is in a later wave than its waiter, unless that is `known` to be AwaitingParent in the same
+    partition. One engine decides those in their order, and a round trip for each would let a running chain
+    run on. The search does not recurse, since chains may be long.
     """
+    numbers: dict[JobId, int] = {}  # the wave of each job; within a wave, this order is kept
 
-    def gap(waiter: JobSummary | None, job: JobSummary | None) -> bool:
-        return not (
-            waiter and job and waiter.state is JobState.AWAITING_PARENT and waiter.partition == job.partition
-        )
+    def first_wave_after(waiter_id: JobId, job_id: JobId) -> int:
+        if _may_share_wave(known.get(waiter_id), known.get(job_id)):
+            return numbers[waiter_id]
+        return numbers[waiter_id] + 1
 
-    numbers: dict[JobId, int] = {}
     entered: set[JobId] = set()
     stack = list(job_ids)[::-1]
     while stack:
         job_id = stack[-1]
-        own = waiters.get(job_id, ())
-        if job_id in entered:
-            after = (
-                numbers[each] + gap(known.get(each), known.get(job_id)) for each in own if each in numbers
-            )
-            numbers.setdefault(stack.pop(), max(after, default=0))
+        its_waiters = waiters.get(job_id, ())
+        if job_id in entered:  # its waiters have their waves now, unless they form a cycle with it
+            earliest = (first_wave_after(each, job_id) for each in its_waiters if each in numbers)
+            numbers.setdefault(job_id, max(earliest, default=0))
+            stack.pop()
         else:
             entered.add(job_id)
-            stack += [each for each in own if each not in entered]
+            stack += [each for each in its_waiters if each not in entered]
     waves = [list(wave) for _, wave in groupby(sorted(numbers, key=numbers.__getitem__), key=numbers.get)]
     return [wave[start : start + MAX_PAGE] for wave in waves for start in range(0, len(wave), MAX_PAGE)]
+
+
+def _may_share_wave(waiter: JobSummary | None, job: JobSummary | None) -> bool:
+    if waiter is None or job is None:
+        return False
+    return waiter.state is JobState.AWAITING_PARENT and waiter.partition == job.partition
