@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 import typer
@@ -55,8 +55,30 @@ _ONLY_FOR: Final = {
 """The options that only some of the commands have."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Invocation:
+    """One call of a command, with the options that do not depend on how its jobs are selected.
+
+    Attributes:
+        name: the command, which is also the method of `Client` and of `JobList`.
+        done: its past participle, for messages.
+        when: for a reschedule, the arguments `delay` and `due`. Otherwise empty.
+    """
+
+    name: _Action
+    done: str
+    settings: Settings
+    encryption: Encryption | None
+    actor: str
+    timeout: float
+    generation: int | None
+    when: Mapping[str, Any]
+    dry_run: bool
+    as_json: bool
+
+
 def _for_many(name: _Action, done: str, description: str) -> Callable[..., Coroutine[None, None, None]]:
-    """A command that applies to one job, or to all jobs that match some filters."""
+    """A command that applies to one job, to several named ones, or to all jobs that match some filters."""
 
     @with_filters
     async def command(
@@ -108,64 +130,35 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         **selection: object,
     ) -> None:
         filters = given_filters(selection, changes_jobs=job_id is None)
-        if (job_id is None) is not bool(filters) or (
-            job_id is not None and ((dry_run and name != "rerun") or limit or snapshot is not None)
-        ):
-            raise UsageError(
-                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit"
-                f"{'' if name == 'rerun' else ', --dry-run'} and --snapshot need filters."
-            )
-        if drop_undos and job_id is None:
-            raise UsageError("--drop-undos needs a job id.")
-        given = {
-            "from_step": from_step,
-            "fresh": fresh,
-            "retry_failed": retry_failed,
-            "drop_undos": drop_undos,
-        }
-        steps = {option: value for option, value in given.items() if value not in (None, False)}
-        if steps and (job_id is None or len(steps) > 1):
-            raise UsageError("--from-step, --fresh and --retry-failed need a job id, and exclude each other.")
-        check_delay(delay, due)
-        when = {"delay": delay, "due": None if due is None else parse_time("--due", due)}
-        when = when if name == "reschedule" else {}
+        _check_selection(name, job_id, filters, limit, snapshot, dry_run=dry_run)
+        steps = _step_options(
+            job_id, from_step=from_step, fresh=fresh, retry_failed=retry_failed, drop_undos=drop_undos
+        )
+        when = _when(name, delay, due)
         settings, encryption = settings_and_encryption(app)
+        call = _Invocation(
+            name, done, settings, encryption, actor, timeout, generation, when, dry_run, as_json
+        )
         if job_id is None:
-            if snapshot is not None and limit and not dry_run:
-                raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
-            options = {"actor": actor, "dry_run": dry_run, "snapshot": snapshot, "timeout": timeout}
-            options |= {"generation": generation} if generation else {}
-            result = await _change_all(name, done, settings, encryption, filters, limit, options | when)
-            since = "the dry run" if snapshot else "the start"
-            _print_changes(name, result, done, as_json=as_json, dry_run=dry_run, since=since)
-            return
-        if more_ids or (job_id == "-" and name in _ONLY_FOR["more_ids"].split()):
-            job_ids = _read_ids([job_id, *(more_ids or ())])
-            options = {"actor": actor, "dry_run": dry_run, "generation": generation, "timeout": timeout}
-            result = await _change_named(name, done, settings, encryption, job_ids, options)
-            _print_changes(name, result, done, as_json=as_json, dry_run=dry_run, since="the start")
-            return
-        if name == "rerun":
-            await _rerun_one(
-                settings, encryption, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json
-            )
-            return
-        is_watched = sys.stderr.isatty()  # a script's loop must not wait for tables that lag or are down
-        async with open_client(settings) as client:
-            drops = from_step or drop_undos or (name == "requeue" and is_watched)
-            said = await _consequence(settings, job_id, name, steps) if drops else ""
-            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps, **when)
-        print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
-        if name == "cancel" and is_watched:  # it is urgent, so it has not waited for Postgres
-            said = await _consequence(settings, job_id, name, {})
-        if said:
-            print_message(f"tidelog: {said}")
+            result = await _change_all(call, filters, limit, snapshot)
+            _print_changes(call, result, since="the dry run" if snapshot else "the start")
+        elif more_ids or (job_id == "-" and _has_option(name, "more_ids")):
+            result = await _change_named(call, _read_ids([job_id, *(more_ids or ())]))
+            _print_changes(call, result, since="the start")
+        elif name == "rerun":
+            await _rerun_one(call, job_id)
+        else:
+            await _change_one(call, job_id, steps)
 
     command.__doc__ = description
     signature = inspect.signature(command)  # Typer reads the options from it
-    own = [each for each in signature.parameters.values() if name in _ONLY_FOR.get(each.name, name).split()]
+    own = [each for each in signature.parameters.values() if _has_option(name, each.name)]
     command.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
     return command
+
+
+def _has_option(name: _Action, option: str) -> bool:
+    return option not in _ONLY_FOR or name in _ONLY_FOR[option].split()
 
 
 cancel = _for_many(
@@ -224,6 +217,63 @@ rerun = _for_many(
 )
 
 
+def _check_selection(
+    name: _Action,
+    job_id: str | None,
+    filters: JobFilters,
+    limit: int | None,
+    snapshot: str | None,
+    *,
+    dry_run: bool,
+) -> None:
+    """Raise `UsageError` unless the jobs are selected either by ids or by filters."""
+    if job_id is None:
+        is_valid = bool(filters)
+    else:
+        needs_filters = limit or snapshot is not None or (dry_run and name != "rerun")
+        is_valid = not filters and not needs_filters
+    if not is_valid:
+        raise UsageError(
+            f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit"
+            f"{'' if name == 'rerun' else ', --dry-run'} and --snapshot need filters."
+        )
+
+
+def _step_options(job_id: str | None, **options: str | bool | None) -> dict[str, object]:
+    """Those of the options about the steps of one job that were given. Raises `UsageError`."""
+    if options["drop_undos"] and job_id is None:
+        raise UsageError("--drop-undos needs a job id.")
+    given: dict[str, object] = {name: value for name, value in options.items() if value not in (None, False)}
+    if given and (job_id is None or len(given) > 1):
+        raise UsageError("--from-step, --fresh and --retry-failed need a job id, and exclude each other.")
+    return given
+
+
+def _when(name: _Action, delay: float | None, due: str | None) -> dict[str, object]:
+    """The arguments that give a reschedule its due time. Raises `UsageError`."""
+    check_delay(delay, due)
+    due_time = None if due is None else parse_time("--due", due)
+    return {"delay": delay, "due": due_time} if name == "reschedule" else {}
+
+
+async def _change_one(call: _Invocation, job_id: str, steps: Mapping[str, object]) -> None:
+    """Send the command about one job, and say what it means for the job's steps."""
+    name = call.name
+    is_watched = sys.stderr.isatty()  # a script's loop must not wait for tables that lag or are down
+    said = ""
+    async with open_client(call.settings) as client:
+        if steps.get("from_step") or steps.get("drop_undos") or (name == "requeue" and is_watched):
+            said = await _consequence(call.settings, job_id, name, steps)
+        act = getattr(client, name)
+        reply = await act(job_id, actor=call.actor, timeout=call.timeout, **steps, **call.when)
+    result = call.done.capitalize() if reply is None else reply.value
+    print_result(result, {"job_id": job_id}, as_json=call.as_json)
+    if name == "cancel" and is_watched:  # it is urgent, so it has not waited for Postgres
+        said = await _consequence(call.settings, job_id, name, {})
+    if said:
+        print_message(f"tidelog: {said}")
+
+
 async def _consequence(settings: Settings, job_id: str, name: str, options: Mapping[str, object]) -> str:
     """What a method of `Repairs` says. Most commands need only the log, so this does not wait long."""
     from tidelog.client.building.checking import check_job_id
@@ -252,51 +302,37 @@ async def _consequence(settings: Settings, job_id: str, name: str, options: Mapp
     return str(getattr(repairs, name)(**options))
 
 
-async def _rerun_one(
-    settings: Settings,
-    encryption: Encryption | None,
-    job_id: str,
-    actor: str,
-    generation: int | None,
-    timeout: float,
-    *,
-    dry_run: bool,
-    as_json: bool,
-) -> None:
+async def _rerun_one(call: _Invocation, job_id: str) -> None:
     from tidelog.client.errors import Duplicate
 
-    result, said = "Ok", await _consequence(settings, job_id, "rerun", {})
-    async with open_client(settings, reads=True, encryption=encryption) as client:
+    result = "Ok"
+    said = await _consequence(call.settings, job_id, "rerun", {})
+    async with open_client(call.settings, reads=True, encryption=call.encryption) as client:
         try:
             copy_id = await client.rerun(
                 job_id,
-                generation=generation,
-                dry_run=dry_run,
+                generation=call.generation,
+                dry_run=call.dry_run,
                 on_duplicate="raise",
-                actor=actor,
-                timeout=timeout,
+                actor=call.actor,
+                timeout=call.timeout,
             )
         except Duplicate as duplicate:
-            copy_id, result = duplicate.job_id, duplicate.result.value
+            copy_id = duplicate.job_id
+            result = duplicate.result.value
             print_message(
                 f"tidelog: {result}: {job_id} has this copy already. For another one, raise --generation."
             )
-    if as_json:
+    if call.as_json:
         print_json({"result": result, "job_id": copy_id})
     else:
-        print_line(f"{copy_id} would be enqueued" if dry_run and result == "Ok" else copy_id)
+        print_line(f"{copy_id} would be enqueued" if call.dry_run and result == "Ok" else copy_id)
     if said and result == "Ok":
         print_message(f"tidelog: {said}")
 
 
 async def _change_all(
-    name: _Action,
-    done: str,
-    settings: Settings,
-    encryption: Encryption | None,
-    filters: JobFilters,
-    limit: int | None,
-    options: Mapping[str, Any],
+    call: _Invocation, filters: JobFilters, limit: int | None, snapshot: str | None
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
     from tidelog.client.building.ids import now
@@ -306,19 +342,25 @@ async def _change_all(
     from tidelog.explain.bulk_warnings import bulk_warnings
     from tidelog_projections.read.jobs import count
 
+    if snapshot is not None and limit and not call.dry_run:
+        raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
+    name = call.name
     wanted = narrow(read_filters(**filters), {**ACTIONS, "revive": REVIVE, "reschedule": RESCHEDULE}[name])
-    due = max(now(), due_instant(options["delay"], options["due"]) or now()) if name == "reschedule" else None
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, wanted.queue)
+    due = max(now(), due_instant(**call.when) or now()) if name == "reschedule" else None
+    async with open_projection(call.settings) as projection:
+        await catch_up(call.settings, projection, wanted.queue)
         expected = await projection.read(count, wanted)
         for warning in await bulk_warnings(projection, name, wanted, due):
             print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
-    async with open_client(settings, reads=True, encryption=encryption) as client:
+    options = {"actor": call.actor, "dry_run": call.dry_run, "snapshot": snapshot, "timeout": call.timeout}
+    if call.generation:
+        options["generation"] = call.generation
+    async with open_client(call.settings, reads=True, encryption=call.encryption) as client:
         client.reads = client.reads.without_log()  # a stalled projector has had its time above
-        with _progress(name, done, total, limit, dry_run=options["dry_run"]) as show:
+        with _progress(call, total, limit) as show:
             act: Callable[..., Awaitable[BulkResult]] = getattr(client.jobs(**filters), name)
-            return await act(limit=limit, on_progress=show, **options)
+            return await act(limit=limit, on_progress=show, **options, **call.when)
 
 
 def _read_ids(arguments: list[str]) -> list[JobId]:
@@ -330,41 +372,36 @@ def _read_ids(arguments: list[str]) -> list[JobId]:
     return [check_job_id(text) for text in dict.fromkeys(texts)]
 
 
-async def _change_named(
-    name: _Action,
-    done: str,
-    settings: Settings,
-    encryption: Encryption | None,
-    job_ids: list[JobId],
-    options: Mapping[str, Any],
-) -> BulkResult:
+async def _change_named(call: _Invocation, job_ids: list[JobId]) -> BulkResult:
+    """Cancel or rerun the jobs with these ids, and show the progress on a terminal."""
     from tidelog.client.lists.bulk_actions import BulkResult
     from tidelog.client.lists.named_jobs import cancel_named, rerun_named
     from tidelog.client.methods.base import access_to_jobs
 
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, None)
-    result, actor, dry_run = BulkResult(), options["actor"], options["dry_run"]
-    async with open_client(settings, reads=True, encryption=encryption) as client:
-        access = access_to_jobs(client, options["timeout"])
-        with _progress(name, done, len(job_ids), None, dry_run=dry_run) as show:
-            async for result in (
-                cancel_named(access, job_ids, actor)
-                if name == "cancel"
-                else rerun_named(access, job_ids, actor, options["generation"], dry_run=dry_run)
-            ):
+    async with open_projection(call.settings) as projection:
+        await catch_up(call.settings, projection, None)
+    result = BulkResult()
+    async with open_client(call.settings, reads=True, encryption=call.encryption) as client:
+        access = access_to_jobs(client, call.timeout)
+        with _progress(call, len(job_ids), None) as show:
+            if call.name == "cancel":
+                results = cancel_named(access, job_ids, call.actor)
+            else:
+                results = rerun_named(access, job_ids, call.actor, call.generation, dry_run=call.dry_run)
+            async for result in results:
                 show(result)
     return result
 
 
 @contextmanager
 def _progress(
-    name: _Action, done: str, total: int | None, limit: int | None, *, dry_run: bool
+    call: _Invocation, total: int | None, limit: int | None
 ) -> Iterator[Callable[[BulkResult], None]]:
     """Show the results so far on a terminal, and the last one if the command is interrupted."""
     from tidelog.client.lists.bulk_actions import BulkResult
 
-    label, result = "Counting" if dry_run else name.capitalize(), BulkResult()
+    label = "Counting" if call.dry_run else call.name.capitalize()
+    result = BulkResult()
 
     def show(so_far: BulkResult) -> None:
         nonlocal result
@@ -376,34 +413,32 @@ def _progress(
             show(result)
             yield show
     except asyncio.CancelledError:  # Ctrl-C or SIGTERM
-        if not dry_run:
+        if not call.dry_run:
             print_message(
-                f"tidelog: Interrupted: {result.done:,} {done}, and perhaps some whose replies had not "
+                f"tidelog: Interrupted: {result.done:,} {call.done}, and perhaps some whose replies had not "
                 f"arrived. For the others, repeat the command{' with a lower --limit' if limit else ''}."
             )
         raise
 
 
-def _print_changes(
-    name: _Action, result: BulkResult, done: str, *, as_json: bool, dry_run: bool, since: str
-) -> None:
-    if as_json:
+def _print_changes(call: _Invocation, result: BulkResult, *, since: str) -> None:
+    if call.as_json:
         skipped = [{"job_id": job_id, "result": reason} for job_id, reason in result.skipped]
         print_json({**asdict(result), "skipped": skipped})
         return
-    if dry_run:
+    if call.dry_run:
         from tidelog.util.formatting import plural
 
         refused = f", {result.refused:,} refused" if result.refused else ""
-        print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")
-        _print_skipped(name, result)
+        print_line(f"{plural(result.matched - result.refused, 'job')} would be {call.done}{refused}")
+        _print_skipped(call.name, result)
         if result.snapshot and result.matched > result.refused:
             print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
         return
-    print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
+    print_line(f"{result.done:,} {call.done}, {result.changed:,} had changed, {result.refused:,} refused")
     if result.newer:
         print_message(f"Not touched, because they are new or have changed since {since}: {result.newer:,}")
-    _print_skipped(name, result)
+    _print_skipped(call.name, result)
 
 
 def _print_skipped(name: _Action, result: BulkResult) -> None:
