@@ -21,6 +21,7 @@ from tidelog.client.methods.base import ClientBase, check_job_type, partition_of
 from tidelog.values.envelope import Envelope, Place
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.identity import JobId, queue_of
+from tidelog_events.specs import Progress
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import JobState
 from tidelog_postgres.errors import ProjectionUnavailable
@@ -83,50 +84,83 @@ class _Follower:
     def __init__(
         self, client: ClientBase, job_id: JobId, handler: Any, after: FollowCursor | None, timeout: float
     ) -> None:
-        self._client, self._job_id, self._handler, self._timeout = client, job_id, handler, timeout
-        self._after, self._emits = after, None if handler is None else handler.emits
+        self._client = client
+        self._job_id = job_id
+        self._handler = handler
+        self._emits = None if handler is None else handler.emits
+        self._timeout = timeout
+        self._after = after  # None once the rows have reached the reader's cursor
         self._cursor = FollowCursor(-1, 0)
         self._shown = ShownSteps()
         self._gives_up_at = inf
+        self._last_status: tuple[JobState, int, Progress | None, bool] | None = None
+        self._last_update_at = 0.0
 
     async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
-        reads, partition = self._client.reads, partition_of_job(self._client, self._job_id)
+        """Yield the updates for each page of rows, and the status whenever the reader has all rows."""
+        reads = self._client.reads
+        partition = partition_of_job(self._client, self._job_id)
         deadline = reads.seconds() + self._timeout
         # Without catching up, a job that was just requeued or replaced would still look ended.
         is_current = await reads.catch_up_with_log(partition, await reads.catch_up(partition, self._timeout))
         job, news = await self._first_news(max(0.0, deadline - reads.seconds()))
-        key, enqueue_sequence = Envelope.of_payload(job.payload or b""), job.enqueue_sequence
-        told, told_at = None, reads.seconds()
+        key = Envelope.of_payload(job.payload or b"")
+        self._last_update_at = reads.seconds()
         while True:
-            if news.job is None or (job := news.job).enqueue_sequence != enqueue_sequence:
-                raise JobPurged(self._job_id)
-            if key is not None and self._client.codec.cipher is not None:
-                with suppress(StoreUnavailable):
-                    await self._client.codec.key_of(key)  # raises after an erasure
+            job = self._newer_row_of(job, news)
+            await self._check_not_erased(key)
             for part in news.parts:
                 if (update := await self._update_of(part, job)) is not None:
-                    told_at = reads.seconds()
+                    self._last_update_at = reads.seconds()
                     yield update
-            if not news.has_more and self._after is not None:
-                # A replica may not have the cursor's row yet.
-                may_come = self._cursor < self._after and not (is_current and job.state.is_terminal)
-                if not may_come or reads.seconds() >= deadline:
-                    raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
-            elif not news.has_more:
-                # After a requeue, the rows of the next attempt may be ahead of the job's row.
-                is_behind = job.state.is_terminal and self._cursor.lease > job.sequence
-                has_ended = job.state.is_terminal and not is_behind
-                if has_ended and (update := self._last_withdrawal(job)) is not None:
-                    yield update
-                state = JobState.LEASED if is_behind else job.state
-                status = state, job.attempt, job.progress, self._has_dropped(job)
-                if status != told or reads.seconds() >= told_at + keep_alive:
-                    told, told_at = status, reads.seconds()
-                    yield JobStatus(*status, str(self._cursor))
-                if has_ended:
-                    return
-            until = told_at + keep_alive if self._after is None else deadline
+            if not news.has_more:
+                if self._after is not None:
+                    self._check_cursor_may_come(self._after, job, deadline, is_current=is_current)
+                elif job.state.is_terminal and not self._is_behind_values(job):
+                    break
+                elif (status := self._status_if_due(job, keep_alive)) is not None:
+                    yield status
+            until = self._last_update_at + keep_alive if self._after is None else deadline
             news = await self._next_news(job, news, until - reads.seconds())
+        if (withdrawal := self._last_withdrawal(job)) is not None:
+            yield withdrawal
+        if (status := self._status_if_due(job, keep_alive)) is not None:
+            yield status
+
+    def _newer_row_of(self, job: FollowedJob, news: JobNews) -> FollowedJob:
+        """The job as the news have it. Raises `JobPurged` if it is gone, or another job has taken its id."""
+        if news.job is None or news.job.enqueue_sequence != job.enqueue_sequence:
+            raise JobPurged(self._job_id)
+        return news.job
+
+    async def _check_not_erased(self, key: Envelope | None) -> None:
+        if key is not None and self._client.codec.cipher is not None:
+            with suppress(StoreUnavailable):
+                await self._client.codec.key_of(key)  # raises after an erasure
+
+    def _check_cursor_may_come(
+        self, after: FollowCursor, job: FollowedJob, deadline: float, *, is_current: bool
+    ) -> None:
+        """No row so far is that of the reader's cursor. Raises `InvalidCursor` unless waiting may help."""
+        # A replica may not have the cursor's row yet.
+        may_come = self._cursor < after and not (is_current and job.state.is_terminal)
+        if not may_come or self._client.reads.seconds() >= deadline:
+            raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
+
+    def _is_behind_values(self, job: FollowedJob) -> bool:
+        """After a requeue, the rows of the next attempt may be ahead of the job's row, which has ended."""
+        return job.state.is_terminal and self._cursor.lease > job.sequence
+
+    def _status_if_due(self, job: FollowedJob, keep_alive: float) -> JobStatus | None:
+        """The job's status, if it has changed or the reader has had no update for `keep_alive` seconds."""
+        reads = self._client.reads
+        state = JobState.LEASED if self._is_behind_values(job) else job.state
+        status = state, job.attempt, job.progress, self._has_dropped(job)
+        if status == self._last_status and reads.seconds() < self._last_update_at + keep_alive:
+            return None
+        self._last_status = status
+        self._last_update_at = reads.seconds()
+        return JobStatus(*status, str(self._cursor))
 
     async def _first_news(self, seconds: float) -> tuple[FollowedJob, JobNews]:
         job_id = self._job_id
