@@ -125,54 +125,75 @@ class BulkRun:
             self._report(total)
 
     async def _go_through(self, known: BulkSnapshot | None) -> None:
-        action, filters, limit = self.action, self.filters, self.limit
-        after = None if action is CANCEL and (self.after or "").startswith(CURSOR_MARK) else self.after
-        until, after = await self._bound(after) if self.oldest_first else (None, after)
+        """Go through the list once. The jobs that have to wait for its end are held back, and sent last."""
+        walk = await self._begin_walk(known)
+        held = await self._act_on_pages(walk)
+        if held:
+            await self._act_on_held(walk, held)
+
+    async def _begin_walk(self, known: BulkSnapshot | None) -> _Walk:
+        after = self.after
+        if self.action is CANCEL and after is not None and after.startswith(CURSOR_MARK):
+            after = None  # the cursor of a `Cancellation` names no place in the list
+        filters = self.filters
+        until = None
+        if self.oldest_first:
+            until, after = await self._bound(after)
+        if until:
+            filters = replace(filters, until=min(until, filters.until or until))
         selection: _Selection
         if self.dry_run:
             known = known or BulkSnapshot.take(
-                action.name, filters, await self.access.positions(), start=after
+                self.action.name, self.filters, await self.access.positions(), start=after
             )
             selection = _Counting(known, after)
+        elif known is None:
+            selection = _Selection(after)
         else:
-            selection = _Selection(after) if known is None else _Confirmed(known, after, filters.order)
-        filters = replace(filters, until=min(filter(None, (until, filters.until)), default=filters.until))
-        filters = filters if known is None else known.narrow(filters)
+            selection = _Confirmed(known, after, filters.order)
+        return _Walk(filters if known is None else known.narrow(filters), selection, until)
 
-        async def act(jobs: Sequence[JobSummary], *, is_reversed: bool, is_complete: bool) -> None:
-            results = await self._send(jobs, is_reversed=is_reversed)
-            total = add_results(self._total, action, [job.job_id for job in jobs], results)
-            total = replace(total, done=0) if self.dry_run else total
-            if is_complete:
-                # Advance `after` only now, so that it never passes jobs that are still held back.
-                total = selection.complete(total)
-                if until is not None and total.after is not None:
-                    total = replace(total, after=f"{until}~{total.after}")
-            if jobs or is_complete:
-                self._report(total)
-
+    async def _act_on_pages(self, walk: _Walk) -> list[JobSummary]:
+        """Act on each page, up to the limit. Returns the jobs that were held back."""
         held: dict[JobId, JobSummary] = {}
         seen = 0
-        while limit is None or seen < limit:
-            size = MAX_PAGE if limit is None else min(limit - seen, MAX_PAGE)
-            page, spared = await self._page(filters, size, selection.cursor)
+        while self.limit is None or seen < self.limit:
+            size = MAX_PAGE if self.limit is None else min(self.limit - seen, MAX_PAGE)
+            page, spared = await self._page(walk.filters, size, walk.selection.cursor)
             seen += len(page.jobs)  # spared jobs stay listed, so they would use up the limit of every repeat
-            jobs = selection.select(page)
-            self._total = replace(
-                self._total, spared=self._total.spared + sum(map(selection.reaches, spared))
-            )
+            jobs = walk.selection.select(page)
+            spared = list(filter(walk.selection.reaches, spared))
+            self._total = replace(self._total, spared=self._total.spared + len(spared))
             if not self.dry_run:
-                held |= {job.job_id: job for job in jobs if action.waits_for_list(job)}
+                held |= {job.job_id: job for job in jobs if self.action.waits_for_list(job)}
             jobs = [job for job in jobs if job.job_id not in held]
-            await act(jobs, is_reversed=not self.oldest_first, is_complete=not held)
-            if selection.cursor is None:
+            await self._act(walk, jobs, is_reversed=not self.oldest_first, is_complete=not held)
+            if walk.selection.cursor is None:
                 break
-        if held:
-            left = sorted(held.values(), key=lambda job: job.enqueue_sequence)
-            left = await self._revive(left) if action is REVIVE else left
-            for start in range(0, len(left) or 1, MAX_PAGE):
-                end = start + MAX_PAGE
-                await act(left[start:end], is_reversed=False, is_complete=end >= len(left))
+        return list(held.values())
+
+    async def _act_on_held(self, walk: _Walk, held: list[JobSummary]) -> None:
+        """Act on the jobs that were held back, in the order of their enqueues."""
+        jobs = sorted(held, key=lambda job: job.enqueue_sequence)
+        if self.action is REVIVE:
+            jobs = await self._revive(jobs)
+        for start in range(0, len(jobs) or 1, MAX_PAGE):  # even without jobs, the result must be completed
+            end = start + MAX_PAGE
+            await self._act(walk, jobs[start:end], is_reversed=False, is_complete=end >= len(jobs))
+
+    async def _act(
+        self, walk: _Walk, jobs: Sequence[JobSummary], *, is_reversed: bool, is_complete: bool
+    ) -> None:
+        """Act on some jobs, and report the result. `is_complete`: no job that was read is still held back."""
+        results = await self._send(jobs, is_reversed=is_reversed)
+        total = add_results(self._total, self.action, [job.job_id for job in jobs], results)
+        if self.dry_run:
+            total = replace(total, done=0)
+        if is_complete:
+            # Advance `after` only now, so that it never passes jobs that are still held back.
+            total = walk.complete(total)
+        if jobs or is_complete:
+            self._report(total)
 
     async def _page(
         self, filters: JobFilter, most: int, after: str | None
@@ -235,6 +256,28 @@ class BulkRun:
             page = await self.access.page(replace(self.filters, order=JobOrder.LATEST), limit=1, after=after)
             if page.jobs or (after := page.after) is None:
                 return Instant(page.jobs[0].at + 1 if page.jobs else 1), None
+
+
+@dataclass(frozen=True, slots=True)
+class _Walk:
+    """One way through a list.
+
+    Attributes:
+        filters: those of the action, within the times of its snapshot and `until`.
+        selection: chooses the jobs of each page, and has the cursor.
+        until: the time at which an `oldest_first` action stops. None for other actions.
+    """
+
+    filters: JobFilter
+    selection: _Selection
+    until: Instant | None
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        """The result after the pages so far, with the cursor at which the next call continues."""
+        total = self.selection.complete(total)
+        if self.until is None or total.after is None:
+            return total
+        return replace(total, after=f"{self.until}~{total.after}")
 
 
 class _Selection:
