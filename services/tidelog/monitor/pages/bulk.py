@@ -18,7 +18,7 @@ from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, narrow
+from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, BulkResult, narrow
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
@@ -44,13 +44,15 @@ from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
 from tidelog_projections.read import jobs
-from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobTab
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobSummary, JobTab
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from tidelog.client.client import Client
     from tidelog_events.commands import Command
     from tidelog_events.jsontext import Json
+    from tidelog_projections.projection import Projection
 
 _MAX_JOBS: Final = 500
 """The most jobs for one request."""
@@ -102,6 +104,18 @@ class BulkProgress:
             bulk_id=form.get("bulk_id", ""),
         )
 
+    def plus(self, result: BulkResult) -> BulkProgress:
+        """The progress after one more request."""
+        return replace(
+            self,
+            done=self.done + result.done,
+            changed=self.changed + result.changed,
+            refused=self.refused + result.refused,
+            newer=self.newer + result.newer,
+            spared=self.spared + result.spared,
+            after=result.after or "",
+        )
+
 
 def _filters(page: Page, bulk: BulkAction) -> JobFilter:
     """The jobs that the query selects. `at` is the time when the user saw them."""
@@ -130,92 +144,116 @@ async def _in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     return found | await filters_in_words(page)
 
 
-def _declare(kind: str, bulk: BulkAction) -> None:
+async def _confirmation(page: Page, bulk: BulkAction) -> Variables:
+    """What an action would do, and the form that starts it for exactly the jobs that were counted."""
+    require(page.request, Scope.VIEW, has_queue_filter=True)
+    filters = _filters(page, bulk)
+    projection = await page.connections.projection()
+    positions = {each: position.sequence for each, position in (await projection.positions()).items()}
+    count, spared = await _count(projection, bulk, filters)
+    is_exact = count.is_exact and spared.is_exact
+    snapshot = BulkSnapshot.take(bulk.name, filters, positions, count=count.number if is_exact else None)
+    examples = await _examples(projection, bulk, filters)
+    return {
+        "verb": _VERBS[bulk.name],
+        "count": count,
+        "spared": spared.number and spared_note(bulk.name, spared.number),
+        "filters": await _in_words(page),
+        "examples": examples,
+        "arguments": arguments_of(page, examples),
+        "tries": tries_of(page, examples),
+        "warnings": bulk_warnings(projection, bulk.name, filters),
+        "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
+        "is_confirmed": False,
+        "is_running": False,
+        "error": None,
+    }
+
+
+async def _count(projection: Projection, bulk: BulkAction, filters: JobFilter) -> tuple[JobCount, JobCount]:
+    """How many of the matching jobs an action would touch, and how many it would spare."""
+    count = await projection.read(jobs.count, filters)
+    spared = JobCount(0) if bulk.spares is None else await count_if_known(projection, filters, bulk.spares)
+    if count.is_exact:
+        count = replace(count, number=max(count.number - spared.number, 0))
+    return count, spared
+
+
+async def _examples(projection: Projection, bulk: BulkAction, filters: JobFilter) -> list[JobSummary]:
+    """The latest few jobs that match, without those that the action would spare."""
+    latest = await projection.read(jobs.page, replace(filters, order=JobOrder.LATEST), limit=_MAX_EXAMPLES)
+    if bulk.spares is None:
+        return latest.jobs
+    spared = await projection.having(bulk.spares, [job.job_id for job in latest.jobs])
+    return [job for job in latest.jobs if job.job_id not in spared]
+
+
+async def _continue(page: Page, bulk: BulkAction) -> Response:
+    """Apply an action to the next jobs, unless the user has stopped it, and show its progress."""
+    filters = _filters(page, bulk)
+    progress = BulkProgress.read(page.visit.form)
+    error = None
+    # After a stop, the box is still ticked when the user presses Continue.
+    is_running = "stop" not in page.visit.form or "continue" in page.visit.form
+    if is_running:
+        client = await page.connections.client()
+        try:
+            result = await _act_on_next(client, bulk, filters, progress, page.visit.access.actor)
+        except InvalidCommand:
+            raise
+        except TidelogError as failure:  # the user can continue
+            error = str(failure)
+            is_running = False
+        else:
+            is_running = result.after is not None
+            progress = progress.plus(result)
+    variables = {
+        "verb": _VERBS[bulk.name],
+        "filters": await _in_words(page),
+        "progress": progress,
+        "spared": progress.spared and spared_note(bulk.name, progress.spared),
+        "is_confirmed": True,
+        "is_running": is_running,
+        "error": error,
+    }
+    return page.response("bulk.html", variables)
+
+
+async def _act_on_next(
+    client: Client, bulk: BulkAction, filters: JobFilter, progress: BulkProgress, actor: str
+) -> BulkResult:
+    options: dict[str, object] = {}
+    if bulk is RERUN:
+        options["generation"] = progress.generation
+    if bulk.joins_lines:
+        options["oldest_first"] = True
+    result: BulkResult = await getattr(client.jobs(filters), bulk.name)(
+        actor=actor,
+        limit=_MAX_JOBS,
+        after=progress.after or None,
+        snapshot=progress.snapshot,
+        bulk_id=progress.bulk_id,
+        **options,
+    )
+    return result
+
+
+def _declare(bulk: BulkAction) -> None:
     """Add the pages of an action: to confirm it, and to run it."""
+    path = f"/bulk/{bulk.name}"
     scope = scope_of(bulk)
 
-    @page(f"/bulk/{kind}", "bulk.html", scope=scope, has_queue_filter=True, interval=None)
+    @page(path, "bulk.html", scope=scope, has_queue_filter=True, interval=None)
     async def confirm(page: Page) -> Variables:
-        """What the action would do."""
-        require(page.request, Scope.VIEW, has_queue_filter=True)
-        filters = _filters(page, bulk)
-        projection = await page.connections.projection()
-        positions = {each: position.sequence for each, position in (await projection.positions()).items()}
-        count = await projection.read(jobs.count, filters)
-        spared = (
-            JobCount(0) if bulk.spares is None else await count_if_known(projection, filters, bulk.spares)
-        )
-        count = replace(count, number=max(count.number - spared.number, 0)) if count.is_exact else count
-        is_exact = count.is_exact and spared.is_exact
-        snapshot = BulkSnapshot.take(kind, filters, positions, count=count.number if is_exact else None)
-        examples = (
-            await projection.read(jobs.page, replace(filters, order=JobOrder.LATEST), limit=_MAX_EXAMPLES)
-        ).jobs
-        if bulk.spares is not None:
-            hidden = await projection.having(bulk.spares, [job.job_id for job in examples])
-            examples = [job for job in examples if job.job_id not in hidden]
-        return {
-            "verb": _VERBS[kind],
-            "count": count,
-            "spared": spared.number and spared_note(kind, spared.number),
-            "filters": await _in_words(page),
-            "examples": examples,
-            "arguments": arguments_of(page, examples),
-            "tries": tries_of(page, examples),
-            "warnings": bulk_warnings(projection, kind, filters),
-            "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
-            "is_confirmed": False,
-            "is_running": False,
-            "error": None,
-        }
+        return await _confirmation(page, bulk)
 
-    @action(f"/bulk/{kind}", scope=scope, has_queue_filter=True)
+    @action(path, scope=scope, has_queue_filter=True)
     async def run(page: Page) -> Response:
-        """Apply the action to the next jobs."""
-        filters, progress, error = _filters(page, bulk), BulkProgress.read(page.visit.form), None
-        # After a stop, the box is still ticked when the user presses Continue.
-        is_running = "stop" not in page.visit.form or "continue" in page.visit.form
-        if is_running:
-            client = await page.connections.client()
-            try:
-                result = await getattr(client.jobs(filters), kind)(
-                    actor=page.visit.access.actor,
-                    limit=_MAX_JOBS,
-                    after=progress.after or None,
-                    snapshot=progress.snapshot,
-                    bulk_id=progress.bulk_id,
-                    **({"generation": progress.generation} if bulk is RERUN else {}),
-                    **({"oldest_first": True} if bulk.joins_lines else {}),
-                )
-            except InvalidCommand:
-                raise
-            except TidelogError as failure:  # the user can continue
-                error, is_running = str(failure), False
-            else:
-                is_running = result.after is not None
-                progress = replace(
-                    progress,
-                    done=progress.done + result.done,
-                    changed=progress.changed + result.changed,
-                    refused=progress.refused + result.refused,
-                    newer=progress.newer + result.newer,
-                    spared=progress.spared + result.spared,
-                    after=result.after or "",
-                )
-        variables = {
-            "verb": _VERBS[kind],
-            "filters": await _in_words(page),
-            "progress": progress,
-            "spared": progress.spared and spared_note(kind, progress.spared),
-            "is_confirmed": True,
-            "is_running": is_running,
-            "error": error,
-        }
-        return page.response("bulk.html", variables)
+        return await _continue(page, bulk)
 
 
-for _kind, _bulk in ACTIONS.items():
-    _declare(_kind, _bulk)
+for _bulk in ACTIONS.values():
+    _declare(_bulk)
 
 
 async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Command]) -> list[Result]:
