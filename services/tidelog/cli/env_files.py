@@ -57,6 +57,22 @@ def read_env_files(paths: Sequence[Path], environment: Mapping[str, str]) -> dic
     lines = [line for path in paths for line in _parse(path, broken)]
     definitions = [_Definition(number, *line) for number, line in enumerate(lines)]
     resolver = _Resolver([each for each in definitions if not environment.get(each.name)], environment)
+    _report_broken_lines(broken, resolver, environment)
+    variables: dict[str, str] = {}
+    for name, (*_, last) in resolver.by_name.items():
+        value, unknown = resolver.resolve(last)
+        if value is None:
+            continue
+        if unknown is not None:
+            _report_unknown_reference(name, value, unknown)
+        variables[name] = value
+    return variables
+
+
+def _report_broken_lines(
+    broken: Mapping[str, str], resolver: _Resolver, environment: Mapping[str, str]
+) -> None:
+    """Raise if a line was meant to set a setting, or a variable that a setting uses. Otherwise warn."""
     settings = [name for name in resolver.by_name if _SETTING.match(name)]
     for place, text in broken.items():
         for name in _ASSIGNED.findall(text):  # an open quote may have swallowed the next lines
@@ -64,18 +80,14 @@ def read_env_files(paths: Sequence[Path], environment: Mapping[str, str]) -> dic
             if is_ours and not environment.get(name):
                 raise typer.BadParameter(f"{place} is not NAME=value. Check its quotes.")
         print_message(f"tidelog: {place} is not NAME=value, and is ignored.", level=logging.WARNING)
-    variables: dict[str, str] = {}
-    for name, (*_, last) in resolver.by_name.items():
-        value, unknown = resolver.resolve(last)
-        if value is None:
-            continue
-        if unknown is not None:
-            if _SETTING.match(name) and (value or not _OPTIONAL.match(name)):
-                raise typer.BadParameter(unknown)
-            # This is only a warning, because the application may expect the variable to be unset.
-            print_message(f"tidelog: {unknown}", level=logging.WARNING)
-        variables[name] = value
-    return variables
+
+
+def _report_unknown_reference(name: str, value: str, message: str) -> None:
+    """Raise if a reference to an unset variable would give a setting a wrong value. Otherwise warn."""
+    if _SETTING.match(name) and (value or not _OPTIONAL.match(name)):
+        raise typer.BadParameter(message)
+    # This is only a warning, because the application may expect the variable to be unset.
+    print_message(f"tidelog: {message}", level=logging.WARNING)
 
 
 def _parse(path: Path, broken: dict[str, str]) -> Iterator[tuple[str, str, tuple[Atom, ...] | None]]:
