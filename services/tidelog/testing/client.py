@@ -275,14 +275,18 @@ class VirtualReadModel:
         waiting = {job_id for job_id, job in live.items() if job.state is JobState.AWAITING_PARENT}
         parents = {event.job_id: event.parents for event in ledger.enqueued()}
         heads = {(job.queue, job.order_key): job.job_id for job in live.values() if job.job_id not in waiting}
+
+        def awaited_by(job: JobRecord) -> list[JobId]:
+            """Its parents, and the job at the head of the line of its order key, unless they have ended."""
+            head = None if job.order_key is None else heads.get((job.queue, job.order_key))
+            return [each for each in (*parents[job.job_id], head) if each in live]
+
         for job_id, job in live.items():
-            if job.member_of in waiting:
+            if job.member_of in waiting:  # a batch waits for its members
                 found[job_id].append(job.member_of)
             if job_id in waiting:
-                head = None if job.order_key is None else heads.get((job.queue, job.order_key))
-                for awaited in (*parents[job_id], head):
-                    if awaited in found:
-                        found[awaited].append(job_id)
+                for awaited in awaited_by(job):
+                    found[awaited].append(job_id)
         return found
 
     async def children(self, job_ids: Collection[JobId]) -> set[JobId]:
