@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.messages import CancelChild, ChildEnded, StartChild
 from tidelog.core.rules.control import request_cancellation, requeue_job
+from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.rules.dependencies import resolve_dependents
-from tidelog.core.rules.enqueue import create_job, exceeded_limit
 from tidelog.core.rules.followups import parse_entry
 from tidelog.core.rules.steps import StepRefusal, ends_wait, new_step, record_value, step_fields
 from tidelog.core.state.entities import Job

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision
 from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkParent
 from tidelog.core.rules.batches import close
-from tidelog.core.rules.enqueue import create_job, exceeded_limit
+from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success

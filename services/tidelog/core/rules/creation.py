@@ -1,0 +1,197 @@
+"""Creates the job of an enqueue, a follow-up or a call, once its id is free and its parents are known.
+
+A new job is Cancelled if it can never run, AwaitingParent if it has to wait, and otherwise Scheduled.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.batches import may_join
+from tidelog.core.rules.dependencies import has_line, resolve_dependents
+from tidelog.core.rules.unique import replace_waiting
+from tidelog.core.state.entities import Job
+from tidelog.core.state.gates import GATES, PARENTS, ParentStates
+from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
+from tidelog_events.calls import Caller
+from tidelog_events.causes import DEADLINE_PASSED, CancelCause
+from tidelog_events.commands import Enqueue
+from tidelog_events.identity import JobId, WorkerId
+from tidelog_events.instants import Instant, later
+from tidelog_events.replies import Result
+from tidelog_events.retry import stored_retry
+from tidelog_events.specs import SignalSpec, copy_job_spec
+from tidelog_events.states import SCHEDULED, JobState, OnConflict
+from tidelog_events.transitions import Enqueued
+from tidelog_events.wire import constructor
+
+_new_enqueued: Final = constructor(Enqueued)
+
+
+class EnqueueRefusal(NamedTuple):
+    """Why a job was not created. After a conflict, `job_id` is the job that holds the unique key."""
+
+    result: Result
+    message: str
+    job_id: JobId | None = None
+
+
+def create_job(
+    decision: Decision,
+    command: Enqueue,
+    job_id: JobId,
+    parents: ParentStates,
+    *,
+    reporter: Job | None = None,
+    worker_id: WorkerId | None = None,
+    caller: Caller | None = None,
+) -> EnqueueRefusal | None:
+    """Create a job whose parents are known. Returns the refusal if it cannot be created.
+
+    Args:
+        decision: the current decision.
+        command: describes the job.
+        job_id: its id, which is free.
+        parents: the state of each parent.
+        reporter: for a follow-up, the running job that it follows, if that is in this partition.
+        worker_id: for a follow-up, the worker that reported the success.
+        caller: for the child of a call, the job that waits for it.
+    """
+    if command.member_of is not None and not may_join(decision, command.member_of, reporter):
+        return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
+    due_time = decision.now if command.due_time is None else command.due_time
+    deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+
+    # A job that can never run is created as Cancelled, and takes no unique key.
+    has_gates = bool(parents) or command.signal is not None or command.batch
+    cause = _failure(command, parents) if has_gates else None
+    if cause is None and deadline is not None and deadline <= decision.now:
+        cause = DEADLINE_PASSED
+    takes_key = command.unique_key is not None and cause is None
+    if takes_key:
+        if (conflict := _take_unique_key(decision, command, job_id, reporter)) is not None:
+            return conflict
+        parents = _refreshed(decision, parents)  # the replacement may have cancelled a parent
+        cause = _failure(command, parents)
+
+    event = _event_of(decision, command, job_id, due_time, deadline)
+    event.worker_id = worker_id
+    event.caller = caller
+    event.replaces_half_done = takes_key and command.on_conflict is OnConflict.REPLACE_HALF_DONE
+    if cause is not None:
+        event.state = JobState.CANCELLED
+        event.terminal_at = decision.now
+        event.terminal_cause = cause.text
+    elif (has_gates or command.order_key is not None) and _must_wait(decision, command, parents):
+        event.state = JobState.AWAITING_PARENT
+        event.parents_remaining = _count_awaited_parents(command, parents)
+    decision.emit(event)
+
+    if event.state is SCHEDULED:
+        decision.wake_claims(event.queue)
+    elif cause is not None and command.member_of is not None:
+        resolve_dependents(decision, decision.state.jobs.whole(job_id))
+    return None
+
+
+def _event_of(
+    decision: Decision, command: Enqueue, job_id: JobId, due_time: Instant, deadline: Instant | None
+) -> Enqueued:
+    """The event that creates a job as Scheduled. It must be the next event of the decision."""
+    event = _new_enqueued(
+        at=decision.now,
+        partition=decision.state.partition,
+        sequence=decision.state.sequence,
+        cause_command_id=decision.cause,
+        job_id=job_id,
+        queue=command.target_queue,
+        wire_name=command.wire_name,
+        state=SCHEDULED,
+        attempt=0,
+        ordinal=0,
+        due_time=due_time,
+        parents_remaining=0,
+        terminal_at=None,
+        terminal_cause=None,
+    )  # a call with more than 15 keywords builds a dict
+    event.actor = command.actor
+    event.parents = command.parents
+    event.mode = command.mode
+    event.batch = command.batch
+    event.member_of = command.member_of
+    copy_job_spec(command, event)
+    event.deadline = deadline
+    event.retry, event.pinned_retry = stored_retry(command.retry)
+    event.replaces = command.unique_key is not None and command.on_conflict is not OnConflict.REJECT
+    if command.signal is not None:
+        event.signal = SignalSpec(
+            key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
+        )
+    return event
+
+
+def _take_unique_key(
+    decision: Decision, command: Enqueue, job_id: JobId, reporter: Job | None
+) -> EnqueueRefusal | None:
+    """Replace the waiting jobs that hold the key of a new job, or return the conflict with a holder."""
+    assert command.unique_key is not None  # noqa: S101  the caller has checked it
+    holders = decision.state.queue(command.target_queue).holders(command.unique_key)
+    holders = [holder for holder in holders if holder is not reporter]
+    if holders and command.on_conflict is OnConflict.REJECT:
+        message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
+        return EnqueueRefusal(Result.CONFLICT, message, holders[0].job_id)
+    half_done_too = command.on_conflict is OnConflict.REPLACE_HALF_DONE
+    replace_waiting(decision, holders, job_id, half_done_too=half_done_too)
+    return None
+
+
+def _refreshed(decision: Decision, parents: ParentStates) -> ParentStates:
+    """The same parents, with the current states of those that this partition has in memory."""
+    jobs = decision.state.jobs
+    return {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
+
+
+def _must_wait(decision: Decision, command: Enqueue, parents: ParentStates) -> bool:
+    """Whether a new job waits for an earlier job with its order key, or at a gate."""
+    if command.order_key is not None:
+        return has_line(decision.state, command.target_queue, command.order_key)
+    return any(gate.closes(command, parents) for gate in GATES)
+
+
+def _count_awaited_parents(command: Enqueue, parents: ParentStates) -> int:
+    """How many parents a new job waits for."""
+    if not PARENTS.closes(command, parents):
+        return 0
+    return len([state for state in parents.values() if not state.is_terminal])
+
+
+def _failure(command: Enqueue, parents: ParentStates) -> CancelCause | None:
+    """The terminal cause of a job that can never run; None for all others."""
+    for gate in GATES:
+        cause = gate.failure(command, parents)
+        if cause is not None:
+            return cause
+    return None
+
+
+def exceeded_limit(command: Enqueue) -> EnqueueRefusal | None:
+    """The first limit that a job exceeds."""
+    size = len(command.payload)
+    if size > MAX_PAYLOAD_BYTES:
+        return EnqueueRefusal(
+            Result.PAYLOAD_TOO_LARGE,
+            f"the payload has {size} bytes of compact JSON; at most {MAX_PAYLOAD_BYTES} are allowed",
+        )
+    length = len(command.wire_name)
+    if length > MAX_WIRE_NAME_CHARS:
+        return EnqueueRefusal(
+            Result.WIRE_NAME_TOO_LONG,
+            f"the wire name has {length} characters; at most {MAX_WIRE_NAME_CHARS} are allowed",
+        )
+    if len(command.parents) > MAX_PARENTS:
+        return EnqueueRefusal(
+            Result.TOO_MANY_PARENTS,
+            f"the job has {len(command.parents)} distinct parents; at most {MAX_PARENTS} are allowed",
+        )
+    return None
