@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules
@@ -13,6 +13,7 @@ from tidelog.core.rules.enqueue import revive_job
 from tidelog.core.rules.steps import end_of_sleep
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import SIGNAL
+from tidelog_events.calls import Child
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
@@ -27,7 +28,7 @@ from tidelog_events.commands import (
     Skip,
 )
 from tidelog_events.identity import NO_SEQUENCE
-from tidelog_events.instants import later
+from tidelog_events.instants import Instant, later
 from tidelog_events.replies import CancelRequestedPush, ControlReply, RequeueReply, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
@@ -139,6 +140,43 @@ def requeue_job(
 
     `command` is an `Enqueue` if the job's caller tries the call again, and a `Cancel` if it is given up.
     """
+    if (obstacle := _obstacle_to_requeue(decision, job, command)) is not None:
+        return obstacle
+    due_time = _due_time_of_requeue(job, kept_steps, decision.now)
+    deadline = None
+    if isinstance(command, Enqueue):
+        deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if deadline is not None and deadline <= decision.now:
+        return "its deadline has passed"
+
+    calls_before = job.open_calls()
+    is_automatic = not isinstance(command, Requeue)
+    was_skipped = job.order_key is not None and job.order_position is None  # it goes to the end of its line
+    decision.emit(
+        Requeued(
+            **decision.transition_fields(job),
+            actor=None if is_automatic else command.actor,
+            automatic=is_automatic,
+            state=JobState.AWAITING_PARENT if _must_wait_again(decision, job) else JobState.SCHEDULED,
+            order_position=decision.state.sequence if was_skipped else job.order_position,
+            attempt=0,
+            due_time=due_time,
+            deadline=deadline,
+            kept_steps=kept_steps,
+            dropped_steps=_failures_to_drop(job, command) if kept_steps is None else (),
+        )
+    )
+    decision.wake_claims(job.queue)
+
+    _reconcile_children(decision, job, calls_before)
+    if job.journal is not None and job.is_undoing:
+        decision.request_undos(job, command if type(command) is Cancel else None)
+        decision.settle_children(job, job.journal)  # an engine of 0.7.0 may have left some
+    return None
+
+
+def _obstacle_to_requeue(decision: Decision, job: Job, command: Requeue | Enqueue | Cancel) -> str | None:
+    """Why a job cannot be requeued, whatever its new deadline is. None if it can."""
     if job.state is JobState.CANCELLED and job.is_undoing:
         return "it has undone its work"
     will_run = type(command) is not Cancel or job.undos.are_unfinished
@@ -146,49 +184,43 @@ def requeue_job(
         return "another job has its unique key"
     if isinstance(command, Enqueue) and job.journal is not None and job.journal.cleaned_up_after is not None:
         return "it has cleaned up after a failed step. Requeue it with an option first"
-    calls, is_unstarted = job.open_calls(), job.state is JobState.CANCELLED and not job.attempt
-    due_time = max(
-        decision.now, (job.due_time if is_unstarted else end_of_sleep(job, kept_steps)) or decision.now
-    )
-    is_automatic, deadline = not isinstance(command, Requeue), None
-    if isinstance(command, Enqueue):
-        deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
-    if deadline is not None and deadline <= decision.now:
-        return "its deadline has passed"
-    position, is_waiting = job.order_position, SIGNAL.is_closed(job)
-    if job.order_key is not None and position is None:  # it was skipped, and goes to the end
-        position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
-    elif job.order_key is not None:
-        # The job may not be the first in its line, since its deadline may have ended it before its turn.
-        is_waiting = decision.state.order_lines.first(job.queue, job.order_key) != job.job_id
-    dropped_steps: tuple[int, ...] = ()
-    if job.journal is not None and kept_steps is None and not (type(command) is Cancel or job.is_undoing):
-        retries_all = isinstance(command, Requeue) and command.retry_failed
-        dropped_steps = job.journal.failure_positions() if retries_all else job.journal.retry_steps
-    decision.emit(
-        Requeued(
-            **decision.transition_fields(job),
-            actor=None if is_automatic else command.actor,
-            automatic=is_automatic,
-            state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
-            order_position=position,
-            attempt=0,
-            due_time=due_time,
-            deadline=deadline,
-            kept_steps=kept_steps,
-            dropped_steps=dropped_steps,
-        )
-    )
-    decision.wake_claims(job.queue)
-    kept = job.open_calls()
-    decision.cancel_children(job, {name: child for name, child in calls.items() if kept.get(name) != child})
-    for name, child in kept.items():
-        if calls.get(name) != child:  # the end of the call was dropped, but not its beginning
-            decision.tell(StartChild(**decision.call_fields(job.as_caller(name, child.began), child.job_id)))
-    if job.journal is not None and job.is_undoing:
-        decision.request_undos(job, command if type(command) is Cancel else None)
-        decision.settle_children(job, job.journal)  # an engine of 0.7.0 may have left some
     return None
+
+
+def _due_time_of_requeue(job: Job, kept_steps: int | None, now: Instant) -> Instant:
+    """A requeued job is due now, unless its first due time or the end of its last sleep is still ahead."""
+    is_unstarted = job.state is JobState.CANCELLED and not job.attempt
+    earliest = job.due_time if is_unstarted else end_of_sleep(job, kept_steps)
+    return max(now, earliest or now)
+
+
+def _must_wait_again(decision: Decision, job: Job) -> bool:
+    """Whether a requeued job waits for its signal, or for an earlier job with its order key."""
+    if job.order_key is None:
+        return SIGNAL.is_closed(job)
+    if job.order_position is None:
+        return has_line(decision.state, job.queue, job.order_key)
+    # The job may not be the first in its line, since its deadline may have ended it before its turn.
+    return decision.state.order_lines.first(job.queue, job.order_key) != job.job_id
+
+
+def _failures_to_drop(job: Job, command: Requeue | Enqueue | Cancel) -> tuple[int, ...]:
+    """The positions of the recorded failures that a requeue drops, so that their steps run again."""
+    if job.journal is None or type(command) is Cancel or job.is_undoing:
+        return ()
+    if isinstance(command, Requeue) and command.retry_failed:
+        return job.journal.failure_positions()
+    return job.journal.retry_steps
+
+
+def _reconcile_children(decision: Decision, job: Job, calls_before: Mapping[str, Child]) -> None:
+    """Cancel the children of the calls that a requeue has dropped, and ask for those of reopened calls."""
+    calls = job.open_calls()
+    dropped = {name: child for name, child in calls_before.items() if calls.get(name) != child}
+    decision.cancel_children(job, dropped)
+    for name, child in calls.items():
+        if calls_before.get(name) != child:  # the end of the call was dropped, but not its beginning
+            decision.tell(StartChild(**decision.call_fields(job.as_caller(name, child.began), child.job_id)))
 
 
 def revive(decision: Decision, command: Revive) -> None:
