@@ -27,6 +27,9 @@ _SHOWN_KEY_BYTES = 200
 _LONGEST_WAIT = 60 * SECOND
 """A claim that waits up to this long is parked without a commit. For a longer wait, the offset is committed
 at once. Otherwise retention could delete the claim first, and a takeover would report it as lost."""
+_IN_COMMANDS = 0
+_IN_LINKS = 1
+"""The position of a command begins with the number of its topic. Generated job ids depend on it."""
 
 
 def is_message(record: Record) -> bool:
@@ -116,25 +119,40 @@ class Intake:
                 forwarded = encode_command(command)
         if not isinstance(command, Invalid):
             target = partition_for(command, self._partitions)
-            if target is not None and target != self._state.partition:
-                if not isinstance(target, Invalid):
-                    self._forward(batch, _single(record, forwarded, index), command, target)
-                    return
+            if isinstance(target, Invalid):
                 command = target
+            elif target is not None and target != self._state.partition:
+                self._forward(batch, _single(record, forwarded, index), command, target)
+                return
         if command.reply_to is None and isinstance(command, Invalid):
             batch.reject(_single(record, value, index), command.message)
-            return
-        source = 0 if record.topic == self._commands_topic else 1
-        waits = False
-        if type(command) is Claim and source == 0:
-            waits = 0 < command.wait_seconds <= _LONGEST_WAIT
-            if record.offset < self._claims_from:
+        else:
+            self._decide_here(batch, command, record, value, index, now)
+
+    def _decide_here(
+        self,
+        batch: CommitBatch,
+        command: Command | Invalid,
+        record: Record,
+        value: bytes | None,
+        index: int | None,
+        now: Instant,
+    ) -> None:
+        """Decide a command of this partition, or reply that it is invalid."""
+        is_forwarded = record.topic != self._commands_topic
+        may_park_without_commit = False
+        if type(command) is Claim and not is_forwarded:
+            may_park_without_commit = 0 < command.wait_seconds <= _LONGEST_WAIT
+            if record.offset < self._claims_from:  # its worker may be dead
                 if command.wait_seconds:
                     return
                 command = replace(command, max_jobs=0, prefetch=0)
-        position = (source, record.offset) if index is None else (source, record.offset, index)
+
+        topic = _IN_LINKS if is_forwarded else _IN_COMMANDS
+        position = (topic, record.offset) if index is None else (topic, record.offset, index)
         decision = decide(self._state, command, now, position)
-        if waits and not decision.outputs:
+
+        if may_park_without_commit and not decision.outputs:
             batch.parked += 1
         sender = None if index is None else command.reply_to
         if command.reply_to is None and not isinstance(command, Invalid):
