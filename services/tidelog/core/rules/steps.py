@@ -170,24 +170,45 @@ def begin_wait(
     if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
         return f"its waits and calls have over {MAX_WAIT_NAMES_BYTES} bytes of names. Use shorter names"
     journal = job.journal or Journal()
-    ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
     asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
-    if calls := [each.name for each in asked if each.kind is WaitKind.CALL]:
-        ends |= {name: LAST_INSTANT if name in journal.calls else decision.now for name in calls}
-        ends |= dict.fromkeys(next_calls, LAST_INSTANT)
-        if wait.all_calls and not journal.calls.keys().isdisjoint(calls):  # outputs alone end nothing yet
-            ends |= {name: LAST_INSTANT for name in calls if journal.has_output(name)}
-    first, *others = waits = sorted(
-        (replace(each, until=ends.get(each.name, each.until)) for each in asked), key=attrgetter("until")
-    )
-    if new := [each for each in waits if each.name not in journal.steps and each.kind is not WaitKind.CALL]:
-        if bound := journal.exceeded_bound({each.name: each.ending()[1] for each in new}):
+
+    # A wait that the journal knows keeps its end, and a recorded one is over.
+    ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
+    ends |= _ends_of_calls(journal, asked, next_calls, decision.now, all_calls=bool(wait.all_calls))
+    waits = [replace(each, until=ends.get(each.name, each.until)) for each in asked]
+    waits.sort(key=attrgetter("until"))
+    first, *others = waits
+
+    unrecorded = [each for each in waits if each.name not in journal.steps and each.kind is not WaitKind.CALL]
+    if unrecorded:
+        if bound := journal.exceeded_bound({each.name: each.ending()[1] for each in unrecorded}):
             return bound
         if not others and first.kind is WaitKind.SLEEP:
-            fields = step_fields(decision, job, first.name, *first.ending(), report.actor)
-            fields["handler_version"] = fields["handler_version"] or row.handler_version or UNSET
-            decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
+            _record_sleep(decision, report, job, first, row.handler_version)
     return derive(JobWait, first, others=tuple(others) or UNSET, all_calls=wait.all_calls or UNSET)
+
+
+def _ends_of_calls(
+    journal: Journal, waits: Iterable[NamedWait], next_calls: Iterable[str], now: Instant, *, all_calls: bool
+) -> dict[str, Instant]:
+    """When each wait for a call ends: now if the call has ended, and otherwise at no fixed time."""
+    calls = [each.name for each in waits if each.kind is WaitKind.CALL]
+    if not calls:
+        return {}
+    ends = {name: LAST_INSTANT if name in journal.calls else now for name in calls}
+    ends |= dict.fromkeys(next_calls, LAST_INSTANT)
+    has_open_call = not journal.calls.keys().isdisjoint(calls)
+    if all_calls and has_open_call:  # outputs alone end nothing yet
+        ends |= {name: LAST_INSTANT for name in calls if journal.has_output(name)}
+    return ends
+
+
+def _record_sleep(
+    decision: Decision, report: Report, job: Job, sleep: NamedWait, handler_version: int | None
+) -> None:
+    fields = step_fields(decision, job, sleep.name, *sleep.ending(), report.actor)
+    fields["handler_version"] = fields["handler_version"] or handler_version or UNSET
+    decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
 
 
 def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
