@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec import UNSET
 
 from tidelog.core.decision import Decision
@@ -85,49 +87,66 @@ def expire_leases(decision: Decision, limit: int) -> None:
     """Expire overdue leases. Their jobs are retried after a delay, or dead-lettered if no attempt is left."""
     state = decision.state
     for _, job_id in decision.one_part(state.lease_timers.each_due(state.lease_time, limit)):
-        job = decision.take(job_id)
-        if job.lease_owner is None:
-            raise ValueError(f"the lease of {job.job_id} has expired, but has no owner")
-        expired, limit_of_expiries = 0, job.retry.max_expiries
-        if limit_of_expiries is UNSET:
-            is_exhausted = job.retry.is_exhausted(job.charged)
-        else:
-            expired = job.expired + 1
-            is_exhausted = expired > limit_of_expiries
-        due_time = terminal_cause = None
-        if must_undo := job.cancel_requested and job.undos.are_unfinished:
-            due_time = decision.now  # the policy and the deadline are those of its handler
-        elif is_exhausted:
-            terminal_cause = (
-                lease_expired(job.attempt, is_last=True)
-                if limit_of_expiries is UNSET
-                else too_many_expiries(expired, limit_of_expiries)
-            )
-        elif expired:
-            due_time = decision.now
-        else:
-            due_time = later(decision.now, job.retry.delay_after(job.charged))
-        if due_time is not None and is_too_late(job, due_time) and not must_undo:
-            due_time, terminal_cause = None, no_time_for_retry(job.attempt)
-        decision.emit(
-            LeaseExpired(
-                **decision.transition_fields(job),
-                state=JobState.DEAD_LETTERED if due_time is None else JobState.SCHEDULED,
-                attempt=job.attempt,
-                worker_id=job.lease_owner,
-                started_at=job.leased_at,
-                due_time=due_time,
-                terminal_at=decision.now if due_time is None else None,
-                terminal_cause=terminal_cause,
-                failure_detail=None,
-                expired=expired,
-            )
+        _expire_lease(decision, decision.take(job_id))
+
+
+class _AfterExpiry(NamedTuple):
+    """What becomes of a job whose lease has expired. It has either a due time or a terminal cause.
+
+    Attributes:
+        is_late: only its deadline prevents a retry.
+    """
+
+    due_time: Instant | None = None
+    terminal_cause: str | None = None
+    is_late: bool = False
+
+
+def _expire_lease(decision: Decision, job: Job) -> None:
+    if job.lease_owner is None:
+        raise ValueError(f"the lease of {job.job_id} has expired, but has no owner")
+    expiries = 0 if job.retry.max_expiries is UNSET else job.expired + 1
+    must_undo = job.cancel_requested and job.undos.are_unfinished
+    if must_undo:  # the policy and the deadline are those of its handler
+        after = _AfterExpiry(due_time=decision.now)
+    else:
+        after = _apply_retry_policy(job, expiries, decision.now)
+    is_dead_letter = after.due_time is None
+    decision.emit(
+        LeaseExpired(
+            **decision.transition_fields(job),
+            state=JobState.DEAD_LETTERED if is_dead_letter else JobState.SCHEDULED,
+            attempt=job.attempt,
+            worker_id=job.lease_owner,
+            started_at=job.leased_at,
+            due_time=after.due_time,
+            terminal_at=decision.now if is_dead_letter else None,
+            terminal_cause=after.terminal_cause,
+            failure_detail=None,
+            expired=expiries,
         )
-        if due_time is None and not is_exhausted:
-            skip_late_job(decision, job)
-        if must_undo:
-            decision.cancel(job, job.cancel_cause(None))
-        yield_to_newer(decision, job)
-        decision.wake_claims(job.queue)
-        if job.state.is_terminal:
-            resolve_dependents(decision, job)
+    )
+    if after.is_late:
+        skip_late_job(decision, job)
+    if must_undo:
+        decision.cancel(job, job.cancel_cause(None))
+    yield_to_newer(decision, job)
+    decision.wake_claims(job.queue)
+    if job.state.is_terminal:
+        resolve_dependents(decision, job)
+
+
+def _apply_retry_policy(job: Job, expiries: int, now: Instant) -> _AfterExpiry:
+    """Without `max_expiries`, an expiry counts as a failure. With it, the job is retried at once."""
+    policy = job.retry
+    if policy.max_expiries is UNSET:
+        if policy.is_exhausted(job.charged):
+            return _AfterExpiry(terminal_cause=lease_expired(job.attempt, is_last=True))
+        due_time = later(now, policy.delay_after(job.charged))
+    else:
+        if expiries > policy.max_expiries:
+            return _AfterExpiry(terminal_cause=too_many_expiries(expiries, policy.max_expiries))
+        due_time = now
+    if is_too_late(job, due_time):
+        return _AfterExpiry(terminal_cause=no_time_for_retry(job.attempt), is_late=True)
+    return _AfterExpiry(due_time=due_time)
