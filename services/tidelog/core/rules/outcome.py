@@ -77,10 +77,18 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
     must_stop = job.cancel_requested
     if job.journal is not None:
         if (undos := job.undos).cancellation is not None:
-            row, must_stop = _while_undoing(row, undos), False
+            row = _while_undoing(row, undos)
+            must_stop = False
         elif undos.pending and type(row) is not Success and (must_stop or type(row) is CancelledOutcome):
             return _turn_to_undos(decision, command, job, row)
-    return _end_attempt(decision, command, job, row, messages, must_stop=must_stop)
+    if type(row) is Success:
+        return _apply_success(decision, command, job, row)
+    if isinstance(row, ReturnedOutcome):
+        return _apply_return(decision, command, job, row, messages, must_stop=must_stop)
+    if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
+        save_cursor(decision, job, command, row.cursor)
+    _end_attempt(decision, command, job, row)
+    return RowResult.APPLIED
 
 
 def _is_progress(row: Outcome) -> bool:
@@ -90,44 +98,48 @@ def _is_progress(row: Outcome) -> bool:
     return type(row) is Success
 
 
-def _end_attempt(
+def _apply_success(decision: Decision, command: Report, job: Job, row: Success) -> RowResult:
+    """End a job and start its follow-ups, unless its output or a follow-up is refused."""
+    if len(row.output) > MAX_OUTPUT_BYTES:
+        return RowResult.OUTPUT_TOO_LARGE
+    follow_ups = start_follow_ups(decision, command, row, job) if row.follow_ups else ()
+    if follow_ups is None:
+        return RowResult.FOLLOW_UP_REFUSED
+    _end_attempt(decision, command, job, row, follow_ups)
+    return RowResult.APPLIED
+
+
+def _apply_return(
     decision: Decision,
     command: Report,
     job: Job,
-    row: Outcome,
+    row: ReturnedOutcome,
     messages: dict[JobId, str],
     *,
     must_stop: bool,
 ) -> RowResult:
-    follow_ups: tuple[JobId, ...] = ()
-    wait = next_calls = None
-    if type(row) is Success:
-        if len(row.output) > MAX_OUTPUT_BYTES:
-            return RowResult.OUTPUT_TOO_LARGE
-        if row.follow_ups:
-            started = start_follow_ups(decision, command, row, job)
-            if started is None:
-                return RowResult.FOLLOW_UP_REFUSED
-            follow_ups = started
-    elif isinstance(row, ReturnedOutcome):
-        if row.wait is not None and not must_stop:
-            next_calls = next_calls_of(command, row, job)
-            begun = begin_wait(decision, command, job, row, row.wait, next_calls)
-            if isinstance(begun, str):
-                if len(messages) < _MAX_MESSAGES:
-                    messages[job.job_id] = begun
-                return RowResult.WAIT_REFUSED
-            wait = begun
-        elif row.reason is not None:
-            decision.state.parking.note_release(job.job_id, command.worker_id)
-        if row.pause_queue and row.next_due is not None:
-            pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
-    if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
+    """Take back a job that waits or was released. A job that must stop is cancelled instead of waiting."""
+    wait = None
+    next_calls = None
+    if row.wait is not None and not must_stop:
+        next_calls = next_calls_of(command, row, job)
+        begun = begin_wait(decision, command, job, row, row.wait, next_calls)
+        if isinstance(begun, str):
+            if len(messages) < _MAX_MESSAGES:
+                messages[job.job_id] = begun
+            return RowResult.WAIT_REFUSED
+        wait = begun
+    elif row.reason is not None:
+        decision.state.parking.note_release(job.job_id, command.worker_id)
+    if row.pause_queue and row.next_due is not None:
+        pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
+    if row.cursor is not UNSET:
         save_cursor(decision, job, command, row.cursor)
-    if must_stop and isinstance(row, ReturnedOutcome) and row.wait is not None:
-        row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
-    decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
-    _follow_outcome(decision, job, row)
+
+    if row.wait is not None and must_stop:
+        _end_attempt(decision, command, job, CancelledOutcome(job_id=row.job_id, attempt=row.attempt))
+    else:
+        _end_attempt(decision, command, job, row, wait=wait)
     if next_calls:
         keep_next_calls(decision, job, next_calls)
     return RowResult.APPLIED
@@ -151,8 +163,16 @@ def _while_undoing(row: Outcome, undos: Undos) -> Outcome:
     return row
 
 
-def _follow_outcome(decision: Decision, job: Job, row: Outcome) -> None:
-    """Apply the deadline and the unique key of a job whose attempt has ended, and its cascade."""
+def _end_attempt(
+    decision: Decision,
+    command: Report,
+    job: Job,
+    row: Outcome,
+    follow_ups: tuple[JobId, ...] = (),
+    wait: JobWait | None = None,
+) -> None:
+    """Emit the event of an outcome. Then apply the job's deadline and unique key, and its cascade."""
+    decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
     if not job.state.is_terminal:
         drop_if_overdue(decision, job)
         yield_to_newer(decision, job)
