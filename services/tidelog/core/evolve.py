@@ -207,40 +207,50 @@ def _update_journal(state: PartitionState, job: Job, event: JobEvent) -> None:
 def _change_job(state: PartitionState, event: JobEvent) -> None:
     job = state.jobs[event.job_id]
     assert type(job) is Job  # noqa: S101  the fields of an event come from the whole job
-    before, owner, version = job.state, job.lease_owner, job.version
-    position = job.order_position
+    before = job.state
+    owner_before = job.lease_owner
+    version_before = job.version
+    position_before = job.order_position
+
     job.apply(event)
     state.dirty.track(job, event)
-    if job.order_position is not position:
+    if job.order_position is not position_before:
         state.order_lines.update(job)
     if job.journal is not None or type(event) in _OPENING_JOURNAL:
         _update_journal(state, job, event)
-    if isinstance(event, JobTransition):
-        job.ordinal = event.ordinal
-        if before.is_terminal:
-            job.last_end = version
-        queue = state.queue(job.queue)
-        _unindex_job(state, queue, job, event, before, owner)
-        if job.schedule_id is not None:
-            state.schedule_index.job_changed(
-                job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
-            )
-        if type(event) is Leased:
-            job.set_lease(event)
-            if queue.settings.rate is not None or queue.settings.key_rate is not None:
-                _take_tokens(state, job, event)
-        elif before.is_terminal and isinstance(event, Requeued | Revived):
-            _restart(state, job, event)
-        index_job(state, queue, job, before)
-        if job.state.is_terminal:
-            if job.parents:
-                state.retained.remove_dependent(job, state.now)
-            if job.unique_key is not None:
-                queue.remove_holder(job.unique_key, job.job_id)
-            if job.batch is not None:
-                state.retained.release_members(job)
-    else:
+    if not isinstance(event, JobTransition):
         _apply_fact(state, job, event)
+        return
+
+    # A transition moves the job from the indexes of its previous state to those of its new state.
+    job.ordinal = event.ordinal
+    if before.is_terminal:
+        job.last_end = version_before
+    queue = state.queue(job.queue)
+    _unindex_job(state, queue, job, event, before, owner_before)
+    if job.schedule_id is not None:
+        state.schedule_index.job_changed(
+            job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
+        )
+    if type(event) is Leased:
+        job.set_lease(event)
+        if queue.settings.rate is not None or queue.settings.key_rate is not None:
+            _take_tokens(state, job, event)
+    elif before.is_terminal and isinstance(event, Requeued | Revived):
+        _restart(state, job, event)
+    index_job(state, queue, job, before)
+    if job.state.is_terminal:
+        _release_holdings(state, queue, job)
+
+
+def _release_holdings(state: PartitionState, queue: Queue, job: Job) -> None:
+    """Release the parents, the unique key and the members that a job has kept until its end."""
+    if job.parents:
+        state.retained.remove_dependent(job, state.now)
+    if job.unique_key is not None:
+        queue.remove_holder(job.unique_key, job.job_id)
+    if job.batch is not None:
+        state.retained.release_members(job)
 
 
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
