@@ -459,16 +459,13 @@ def _write_entries(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: C
 def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
     """Write or delete jobs. Also deletes the keys of old entries, even of earlier jobs with these ids."""
     digests = [id_digest(JobId(key)) for key in keys]
-    ended, live = _look_up(db, b"j", digests), _look_up(db, b"l", digests)
-    for key, digest, old, old_live in zip(keys, digests, ended, live, strict=True):
+    ended_rows = _look_up(db, b"j", digests)
+    live_rows = _look_up(db, b"l", digests)
+    for key, digest, old_ended, old_live in zip(keys, digests, ended_rows, live_rows, strict=True):
+        if old_ended is not None:
+            _delete_ended(batch, digest, old_ended)
         value = changes[key]
-        if old is not None:
-            batch.delete(b"j" + digest)
-            if not old.startswith(_PURGED_PREFIX):
-                for row in _index(digest, decode_index(old)):
-                    batch.delete(row)
-        job = decode_index(value) if value is not None and _ENDED in value else None
-        ended_job = job if job is not None and job.terminal_at is not None else None
+        ended_job = _decode_if_ended(value)
         if value is not None and (ended_job is None or ended_job.stays_in_memory):
             batch.put(b"l" + digest, value)
         elif old_live is not None:  # a takeover has to pass over each deleted key, even if it never existed
@@ -477,6 +474,22 @@ def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Chan
             batch.put(b"j" + digest, value)
             for row in _index(digest, ended_job):
                 batch.put(row, key.encode())
+
+
+def _delete_ended(batch: WriteBatch, digest: bytes, stored: bytes) -> None:
+    """Delete the entry of an ended job with the keys that lead to it, or the mark of its purge."""
+    batch.delete(b"j" + digest)
+    if not stored.startswith(_PURGED_PREFIX):
+        for row in _index(digest, decode_index(stored)):
+            batch.delete(row)
+
+
+def _decode_if_ended(entry: bytes | None) -> JobIndex | None:
+    """The indexed fields of an ended job. None if the job has not ended, or its entry is deleted."""
+    if entry is None or _ENDED not in entry:
+        return None
+    job = decode_index(entry)
+    return None if job.terminal_at is None else job
 
 
 def _look_up(db: Rdict, prefix: bytes, digests: Sequence[bytes]) -> list[bytes | None]:
