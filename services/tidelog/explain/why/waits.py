@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog.explain.repairs import Repairs
 from tidelog.explain.why.answer import Reason, ReasonCode
@@ -32,36 +32,64 @@ def waiting(diagnostics: JobDiagnostics, job: JobRecord, wait: JobWait, now: Ins
     """A reason for the calls of a suspended job, and one for each other wait."""
     if calls := [each for each in wait.named if each.kind is WaitKind.CALL]:
         yield awaiting_calls(diagnostics.calls.children, deadline_before(job, calls[0].until))
-    operations = {each.name: each for each in diagnostics.operations}
-    others: Sequence[JobWait | NamedWait] = [each for each in wait.named if each.kind is not WaitKind.CALL]
-    is_encrypted = Envelope.of_payload(job.payload) is not None
+    others: Sequence[JobWait | NamedWait] = [wait]  # a snooze has no name
+    if wait.named:
+        others = [each for each in wait.named if each.kind is not WaitKind.CALL]
     first_sleep = next((each for each in others if each.kind is WaitKind.SLEEP), None)
-    for each in (others if wait.named else [wait])[:_MAX_LISTED]:
+    remedy = f" To run it now: {suggest('reschedule', job.job_id)}."
+    for each in others[:_MAX_LISTED]:
+        has_own_end = each.kind is WaitKind.SIGNAL or wait.others
+        end = _describe_end(job, each.until if has_own_end else job.due_time, now)
         name = each.name or ""
-        end = each.until if each.kind is WaitKind.SIGNAL or wait.others else job.due_time
-        time = f"{at(end)}, in {span(now, end)}{deadline_before(job, end)}"
-        remedy = f" To run it now: {suggest('reschedule', job.job_id)}."
         if each.kind is WaitKind.SNOOZE:
-            sentence = f"The handler has snoozed the job until {time}.{remedy}"
-            yield Reason(ReasonCode.SNOOZED, sentence, {"due_time": at(end)})
+            yield _snoozed(end, remedy)
         elif each.kind is WaitKind.SIGNAL:
-            command = suggest("signal-job", job.job_id, name, payload="JSON")
-            yield Reason(
-                ReasonCode.AWAITING_SIGNAL,
-                f"The handler waits for the signal {plain(name)!r} until {time}. To send it, with the "
-                f"value that the handler expects: {command}.{_NOT_ENCRYPTED if is_encrypted else ''}",
-                {"name": name, "timeout_at": at(end)},
-            )
-        else:
-            remedy = remedy if each is first_sleep else ""  # a reschedule ends only that one
-            details: dict[str, Json] = {"name": name, "due_time": at(end)}
-            sentence = f"The handler sleeps in {plain(name)!r} until {time}.{remedy}"
-            if (pause := FAILURE_NAME.fullmatch(name)) and (operation := operations.get(pause["step"])):
-                sentence = f"The call {plain(operation.name)!r} times out at {time}."
-                if operation.kind == OperationKind.STEP:
-                    sentence = f"{_failure(operation)} The next try is due at {time}.{remedy}"
-                    details |= _details(operation)
-            yield Reason(ReasonCode.SLEEPING, sentence, details)
+            yield _awaiting_signal(job, name, end)
+        else:  # a reschedule ends only the first sleep
+            yield _sleeping(diagnostics, name, end, remedy if each is first_sleep else "")
+
+
+class _WaitEnd(NamedTuple):
+    """When a wait ends: as a timestamp for the details of a reason, and as a phrase for its sentence."""
+
+    timestamp: str
+    phrase: str
+
+
+def _describe_end(job: JobRecord, end: Instant, now: Instant) -> _WaitEnd:
+    return _WaitEnd(at(end), f"{at(end)}, in {span(now, end)}{deadline_before(job, end)}")
+
+
+def _snoozed(end: _WaitEnd, remedy: str) -> Reason:
+    sentence = f"The handler has snoozed the job until {end.phrase}.{remedy}"
+    return Reason(ReasonCode.SNOOZED, sentence, {"due_time": end.timestamp})
+
+
+def _awaiting_signal(job: JobRecord, name: str, end: _WaitEnd) -> Reason:
+    command = suggest("signal-job", job.job_id, name, payload="JSON")
+    is_encrypted = Envelope.of_payload(job.payload) is not None
+    return Reason(
+        ReasonCode.AWAITING_SIGNAL,
+        f"The handler waits for the signal {plain(name)!r} until {end.phrase}. To send it, with the "
+        f"value that the handler expects: {command}.{_NOT_ENCRYPTED if is_encrypted else ''}",
+        {"name": name, "timeout_at": end.timestamp},
+    )
+
+
+def _sleeping(diagnostics: JobDiagnostics, name: str, end: _WaitEnd, remedy: str) -> Reason:
+    """A sleep is the handler's own, the pause before the next try of a step, or the timeout of a call."""
+    details: dict[str, Json] = {"name": name, "due_time": end.timestamp}
+    operations = {each.name: each for each in diagnostics.operations}
+    pause = FAILURE_NAME.fullmatch(name)
+    operation = operations.get(pause["step"]) if pause else None
+    if operation is None:
+        sentence = f"The handler sleeps in {plain(name)!r} until {end.phrase}.{remedy}"
+    elif operation.kind == OperationKind.STEP:
+        sentence = f"{_failure(operation)} The next try is due at {end.phrase}.{remedy}"
+        details |= _details(operation)
+    else:
+        sentence = f"The call {plain(operation.name)!r} times out at {end.phrase}."
+    return Reason(ReasonCode.SLEEPING, sentence, details)
 
 
 def failing_steps(diagnostics: JobDiagnostics, told: Sequence[Reason]) -> Iterator[Reason]:
