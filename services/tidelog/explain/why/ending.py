@@ -122,45 +122,78 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
 
 def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs) -> str:
     """The requeue comes first whenever the engine accepts it, since every other repair may repeat work."""
-    calls = diagnostics.calls
-    repair = suggest("requeue", calls.topmost or job.job_id)
-    above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
-    advice, requeue = "", repairs.requeue()
-    catch = is_signal_timeout(job.terminal_cause) and "go on with a handler that catches the timeout"
-    if repairs.cleaned_up_after:
-        advice = f"{traceback_hint(diagnostics, job)}{above} {requeue.obstacle}"
-    elif calls.children and is_call_failure(job.terminal_cause):
-        lost = {each.name for each in diagnostics.operations if each.state is OperationState.LOST}
-        failed = [each for each in calls.children if each.name not in lost] or calls.children
-        look = next((f" Next: {suggest('why', each.job_id)}." for each in failed if each.state), "")
-        advice = (
-            f" Failed calls: {named(failed)}.{look}{above} After a fix, one requeue runs callers and failed "
-            f"children again, unless a child has undone its work: {repair}. {requeue.consequence}"
-        ).rstrip()
-    elif above and job.state is JobState.QUARANTINED:
-        advice = f"{above} Deploy a worker that can run it, then run {repair}."
-    elif above:
-        aim = catch or "run them and this call again"
-        advice = f"{traceback_hint(diagnostics, job)}{above} To {aim}: {repair}."
-    elif job.state is JobState.DEAD_LETTERED:
-        aim = catch or ("go forward after a fix" if repairs.undos.pending else "run it again")
-        alone = " Its caller may have gone on, done the work in another way, or undone it." * bool(job.caller)
-        advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
-    elif job.state is JobState.QUARANTINED:
-        advice = (
-            f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
-            "wrong, enqueue a corrected job instead."
-        )
-    elif job.is_revivable:
-        others = "parents" if job.batch is None else "failed members"
-        advice = f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+    advice = _first_advice(diagnostics, job, repairs)
     if job.state in REQUEUEABLE_STATES:
-        advice += _beyond_a_requeue(diagnostics, job, repairs, above and f" Then run {repair}.")
+        topmost = diagnostics.calls.topmost
+        then = f" Then run {suggest('requeue', topmost)}." if topmost else ""
+        advice += _beyond_a_requeue(diagnostics, job, repairs, then)
     if job.state is JobState.DEAD_LETTERED and is_unfinished_at_deadline(job.terminal_cause):
         advice += " To cancel such jobs at their deadline instead, enqueue them with cancel_at_deadline=True."
     if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
         advice += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
     return advice
+
+
+def _first_advice(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs) -> str:
+    """The requeue or the revive that runs a job again, or why a plain requeue is refused."""
+    calls = diagnostics.calls
+    requeue = repairs.requeue()
+    if repairs.cleaned_up_after:
+        return f"{traceback_hint(diagnostics, job)}{_failed_callers(diagnostics)} {requeue.obstacle}"
+    if calls.children and is_call_failure(job.terminal_cause):
+        return _after_failed_calls(diagnostics, job, requeue)
+    if calls.topmost:
+        return _with_failed_callers(diagnostics, job, calls.topmost)
+    if job.state is JobState.DEAD_LETTERED:
+        aim = _aim(job, "go forward after a fix" if repairs.undos.pending else "run it again")
+        caution = " Its caller may have gone on, done the work in another way, or undone it."
+        advice = requeue.advice(aim, suggest("requeue", job.job_id))
+        return f"{traceback_hint(diagnostics, job)}{caution if job.caller else ''} {advice}"
+    if job.state is JobState.QUARANTINED:
+        return (
+            f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
+            "wrong, enqueue a corrected job instead."
+        )
+    if job.is_revivable:
+        others = "parents" if job.batch is None else "failed members"
+        return f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+    return ""
+
+
+def _after_failed_calls(diagnostics: JobDiagnostics, job: JobRecord, requeue: JobRepair) -> str:
+    """Advice for a job that has failed because of its children."""
+    calls = diagnostics.calls
+    lost = {each.name for each in diagnostics.operations if each.state is OperationState.LOST}
+    failed = [each for each in calls.children if each.name not in lost] or calls.children
+    look = next((f" Next: {suggest('why', each.job_id)}." for each in failed if each.state), "")
+    command = suggest("requeue", calls.topmost or job.job_id)
+    return (
+        f" Failed calls: {named(failed)}.{look}{_failed_callers(diagnostics)} After a fix, one requeue runs "
+        f"callers and failed children again, unless a child has undone its work: {command}. "
+        f"{requeue.consequence}"
+    ).rstrip()
+
+
+def _with_failed_callers(diagnostics: JobDiagnostics, job: JobRecord, topmost: str) -> str:
+    """Advice for a job whose callers have failed because of it. A requeue of the topmost one repairs all."""
+    callers = _failed_callers(diagnostics)
+    command = suggest("requeue", topmost)
+    if job.state is JobState.QUARANTINED:
+        return f"{callers} Deploy a worker that can run it, then run {command}."
+    aim = _aim(job, "run them and this call again")
+    return f"{traceback_hint(diagnostics, job)}{callers} To {aim}: {command}."
+
+
+def _failed_callers(diagnostics: JobDiagnostics) -> str:
+    topmost = diagnostics.calls.topmost
+    return f" Its callers up to {topmost} have failed because of it." if topmost else ""
+
+
+def _aim(job: JobRecord, usual_aim: str) -> str:
+    """What a plain requeue is for. It keeps the timeout of a signal, so the handler must catch that."""
+    if is_signal_timeout(job.terminal_cause):
+        return "go on with a handler that catches the timeout"
+    return usual_aim
 
 
 def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs, then: str) -> str:
