@@ -6,7 +6,7 @@ pure, and quotes only names, so its sentences need no key and no scope.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tidelog.core.state.journal import Journal, StoredStep
@@ -62,27 +62,20 @@ class Repairs:
     """
 
     def __init__(self, job: JobRecord, operations: Sequence[JobOperation], *, may_lack_steps: bool) -> None:
-        self._job, self._is_known = job, not may_lack_steps
-        placed = {
-            at: step for each in operations for at, step in zip(each.positions, each.records, strict=True)
-        }
-        self._records = [placed[at] for at in sorted(placed)]
+        self._job = job
+        self._is_known = not may_lack_steps
+
+        by_position = _records_by_position(operations)
+        self._records = [by_position[position] for position in sorted(by_position)]
         self._names = [step.origin[0] for step in self._records]
-        stored = {
-            s.name: StoredStep(s.kind, s.value, s.attempt, s.at, s.child or None) for s in self._records
-        }
-        self._journal = Journal(steps=stored)  # it has the engine's rules for what a requeue drops
+        self._journal = _journal_of(self._records)  # it has the engine's rules for what a requeue drops
+
         undos = Undos.of(self._records)
         self.undos = Undos() if job.state in (JobState.SUCCEEDED, JobState.CANCELLED) else undos
         self._has_undone = undos.cancellation is not None
-        work = [each for each in operations if each.kind in (OperationKind.STEP, OperationKind.CALL)]
-        self._done = [each.name for each in work if each.result and not undos.is_call(each.name)]
-        last = max((at for at, step in placed.items() if StepMark.NO_RETURN in (step.marks or ())), default=0)
-        self._final = [each.name for each in work if each.result and each.positions[0] < last]
-        self._failed = [each.name for each in work if each.state is OperationState.FAILED]
-        self._calls = {each.name for each in work if each.child_id and not undos.is_call(each.name)}
-        fatal = next((each for each in work if each.is_undone and job.state is JobState.DEAD_LETTERED), None)
-        self.cleaned_up_after = fatal.name if fatal else None
+
+        self._work = _summarise_work(operations, undos, _last_point_of_no_return(by_position))
+        self.cleaned_up_after = self._work.cleaned_up_after if job.state is JobState.DEAD_LETTERED else None
         self._clean_up = dict(_clean_up(self._records, self.cleaned_up_after))
 
     @property
@@ -90,7 +83,7 @@ class Repairs:
         """How far a cancelled job has come with its undos. It is empty for other jobs."""
         if self.undos.cancellation is None:
             return ""
-        failed = (name for name in self.undos.pending if self.undos.call_name(name) in self._failed)
+        failed = (name for name in self.undos.pending if self.undos.call_name(name) in self._work.failed)
         stop = _about("its undo {} has failed", failed) or "its undos have stopped"
         now = (
             f"The job was cancelled, but {stop}."
@@ -105,9 +98,9 @@ class Repairs:
         """The job goes on under its id."""
         if fresh or from_step is not None:
             return self._dropping(0 if from_step is None else self._journal.position_of(from_step))
-        kept = _about("Finished work does not run again: {}.", self._done)
+        kept = _about("Finished work does not run again: {}.", self._work.done)
         if retry_failed and not self._has_undone:
-            again = _about("Failed work runs again: {}.", self._failed)
+            again = _about("Failed work runs again: {}.", self._work.failed)
             return self._repair(again, kept, condition=self._is_intact(0))
         if self._job.state not in REQUEUEABLE_STATES:
             return JobRepair(obstacle="Only dead-lettered and quarantined jobs can be requeued.")
@@ -116,11 +109,11 @@ class Repairs:
         if self.cleaned_up_after:
             text = "It has run further steps after {} failed, so a plain requeue is refused."
             return JobRepair(obstacle=_about(text, [self.cleaned_up_after]))
-        has_failed_calls = not self._calls.isdisjoint(self._failed)
+        has_failed_calls = not self._work.calls.isdisjoint(self._work.failed)
         text = "Failed work runs again, unless the handler has dealt with the failure: {}."
         return self._repair(
-            _about(text, (name for name in self._failed if name not in self._calls)),
-            "A failed call runs again, unless the handler has dealt with it." * has_failed_calls,
+            _about(text, (name for name in self._work.failed if name not in self._work.calls)),
+            "A failed call runs again, unless the handler has dealt with it." if has_failed_calls else "",
             kept,
             "A caller that has failed needs its own requeue." if self._job.caller else "",
             condition="its caller still needs this work" if self._job.caller else "",
@@ -129,13 +122,13 @@ class Repairs:
     def rerun(self) -> JobRepair:
         """A copy of the job starts from the beginning."""
         has_given_up = self.cleaned_up_after or (self._clean_up and self._job.state is JobState.DEAD_LETTERED)
-        done = (name for name in self._done if name not in self._clean_up.values())
+        done = (name for name in self._work.done if name not in self._clean_up.values())
         return self._repair(
             "The copy repeats every step under a new id, and so with new idempotency keys."
             if self._records or not self._is_known
             else "",
             _about("That includes {}.", done),
-            "It starts new children." if self._calls else "",
+            "It starts new children." if self._work.calls else "",
             "The caller does not get its result." if self._job.caller else "",
             condition="all its earlier work was undone" if has_given_up else "",
             obstacle="To start over, cancel it, wait until it is Cancelled, and then rerun it."
@@ -152,8 +145,8 @@ class Repairs:
         is_awaited = self._job.caller and self._job.state not in REQUEUEABLE_STATES
         return self._repair(
             _about(text, self.undos.pending) or ("Its undos have run." if has_undos else ""),
-            _about("Finished work is not undone: {}.", self._final if has_undos else self._done),
-            f"Children that have not {children}." if self._calls else "",
+            _about("Finished work is not undone: {}.", self._work.final if has_undos else self._work.done),
+            f"Children that have not {children}." if self._work.calls else "",
             "Its call fails, which may dead-letter its caller." if is_awaited else "",
             obstacle="It has ended." if has_ended and not may_undo else "",
         )
@@ -191,6 +184,58 @@ class Repairs:
     def _repair(self, *sentences: str, condition: str = "", obstacle: str = "") -> JobRepair:
         unknown = "" if self._is_known else "The full effect is unknown, because not all steps can be read."
         return JobRepair(_joined(*sentences, unknown), condition, obstacle)
+
+
+class _WorkSummary(NamedTuple):
+    """The names of a job's steps and calls, by what has become of them.
+
+    Attributes:
+        done: those with a result, except for the calls that run undos.
+        final: those with a result that began before the last point of no return.
+        failed: those that have failed.
+        calls: those with a child, except for the calls that run undos.
+        cleaned_up_after: the first one after whose failure the handler has cleaned up.
+    """
+
+    done: list[str]
+    final: list[str]
+    failed: list[str]
+    calls: set[str]
+    cleaned_up_after: str | None
+
+
+def _summarise_work(operations: Iterable[JobOperation], undos: Undos, no_return: int) -> _WorkSummary:
+    """`no_return` is the position of the last point of no return."""
+    work = [each for each in operations if each.kind in (OperationKind.STEP, OperationKind.CALL)]
+    finished = [each for each in work if each.result]
+    return _WorkSummary(
+        done=[each.name for each in finished if not undos.is_call(each.name)],
+        final=[each.name for each in finished if each.positions[0] < no_return],
+        failed=[each.name for each in work if each.state is OperationState.FAILED],
+        calls={each.name for each in work if each.child_id and not undos.is_call(each.name)},
+        cleaned_up_after=next((each.name for each in work if each.is_undone), None),
+    )
+
+
+def _records_by_position(operations: Iterable[JobOperation]) -> dict[int, StepRecord]:
+    records: dict[int, StepRecord] = {}
+    for operation in operations:
+        records.update(zip(operation.positions, operation.records, strict=True))
+    return records
+
+
+def _journal_of(records: Iterable[StepRecord]) -> Journal:
+    steps = {
+        step.name: StoredStep(step.kind, step.value, step.attempt, step.at, step.child or None)
+        for step in records
+    }
+    return Journal(steps=steps)
+
+
+def _last_point_of_no_return(records: Mapping[int, StepRecord]) -> int:
+    """The position of that record, or 0 if the job has none."""
+    positions = (position for position, step in records.items() if StepMark.NO_RETURN in (step.marks or ()))
+    return max(positions, default=0)
 
 
 def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:
