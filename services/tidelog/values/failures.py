@@ -33,39 +33,61 @@ def redacted_step(stored: StepRecord, decrypted: StepRecord, redact: Redact) -> 
 
 def _error(error: dict[str, Any], redact: Redact) -> dict[str, Any]:
     message = redacted(redact, error.get("message", ""), "")
+    mask = _ErrorMask(redact, message)
+    return {part: message if part == "message" else mask.part("", part, item) for part, item in error.items()}
 
-    def shown(name: str, value: Any, *, is_nested: bool = False) -> Any:
-        if isinstance(value, list):
-            return [shown(name, item, is_nested=is_nested) for item in value]
-        if isinstance(value, dict):
-            if "message" in value:
-                return _error(value, redact)
-            return {part: shown_part(name, part, item, is_nested=is_nested) for part, item in value.items()}
-        text = f"{name}={from_python(value).decode()}"
-        # Within a container, even a code may be a password.
-        is_public = (
-            not isinstance(value, str) or value in message or (not is_nested and _CODE.fullmatch(value))
-        )
-        return value if is_public and redacted(redact, text, "") == text else _MASK
 
-    def shown_part(name: str, part: str, value: Any, *, is_nested: bool = False) -> Any:
+class _ErrorMask:
+    """Masks the values of one recorded exception. `message` is its message after the redaction.
+
+    In all methods, `name` is the attribute or key that holds the value, and `is_nested` says whether the
+    value is within a container of the application.
+    """
+
+    def __init__(self, redact: Redact, message: str) -> None:
+        self._redact = redact
+        self._message = message
+
+    def part(self, name: str, part: str, value: Any, *, is_nested: bool = False) -> Any:
+        """A part of a record as it is shown. `part` is its key, which says how the value was recorded."""
         if part in _STRUCTURE:
             return value
         if part in {"attributes", "dict", "numbers"}:
             # The application has chosen the keys of these mappings.
-            return {key: shown(key, item, is_nested=part != "attributes") for key, item in value.items()}
-        if part == "json":  # it may be bytes or a secret, so it is not taken for a code
-            plain = loads(value.encode())
-            is_kept = not isinstance(plain, dict | list) and shown(name, plain, is_nested=True) == plain
-            return value if is_kept else _MASK
+            return {
+                key: self._value(key, item, is_nested=part != "attributes") for key, item in value.items()
+            }
+        if part == "json":
+            return self._json_text(name, value)
         if part == "errors" and value:
             # These are the validation errors of Pydantic.
             return [
-                [kind, place, redacted(redact, text, ""), shown("ctx", context)]
+                [kind, place, redacted(self._redact, text, ""), self._value("ctx", context)]
                 for kind, place, text, context in value
             ]
-        return shown(name, value, is_nested=is_nested or part in {"list", "tuple"})
+        return self._value(name, value, is_nested=is_nested or part in {"list", "tuple"})
 
-    return {
-        part: message if part == "message" else shown_part("", part, item) for part, item in error.items()
-    }
+    def _value(self, name: str, value: Any, *, is_nested: bool = False) -> Any:
+        if isinstance(value, list):
+            return [self._value(name, item, is_nested=is_nested) for item in value]
+        if not isinstance(value, dict):
+            return self._scalar(name, value, is_nested=is_nested)
+        if "message" in value:  # it is another exception
+            return _error(value, self._redact)
+        return {part: self.part(name, part, item, is_nested=is_nested) for part, item in value.items()}
+
+    def _json_text(self, name: str, text: str) -> str:
+        plain = loads(text.encode())
+        if isinstance(plain, dict | list):
+            return _MASK
+        # It may be bytes or a secret, so it is not taken for a code.
+        return text if self._scalar(name, plain, is_nested=True) == plain else _MASK
+
+    def _scalar(self, name: str, value: Any, *, is_nested: bool) -> Any:
+        text = f"{name}={from_python(value).decode()}"
+        if isinstance(value, str) and value not in self._message:
+            # Within a container, even a code may be a password.
+            is_code = not is_nested and _CODE.fullmatch(value)
+            if not is_code:
+                return _MASK
+        return value if redacted(self._redact, text, "") == text else _MASK
