@@ -39,6 +39,10 @@ class Loss(NamedTuple):
     reason: str
     is_secret: bool = False
 
+    def within(self, place: str) -> Loss:
+        """The same loss, seen from the container that has the value at `place`."""
+        return self._replace(path=place + self.path)
+
 
 _SECRET: Final = Loss("", NOT_ENCRYPTED, is_secret=True)
 
@@ -52,31 +56,51 @@ def difference(sent: Any, received: Any) -> Loss | None:
     if isinstance(sent, Iterator):
         return Loss("", "is an iterator, which can be read only once. Declare it as a list")
     if (fields := _fields(sent)) is not None:
-        if _class_of(sent) is not _class_of(received):
-            return _other_type(sent, received)
-        # Compared on their own, because an extra field may have the name of a declared one.
-        extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, received)]
-        return _difference_of_fields(fields, _fields(received) or {}) or _difference_of_fields(*extras)
+        return _difference_of_models(sent, fields, received)
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
-        if sent.keys() != received.keys():
-            return Loss("", _KEYS)
-        return _first(("[…]", difference(value, received[key])) for key, value in sent.items())
+        return _difference_of_mappings(sent, received)
     if _is_array(sent) and _is_array(received):
-        # A tuple may stand for a list, unless its items have names.
-        if type(sent) is not type(received) and (type(received) is not list or hasattr(sent, "_fields")):
-            return None if _equal(sent, received) else _other_type(sent, received)
-        if len(sent) != len(received):
-            return Loss("", _CHANGED)
-        return _first(
-            (f"[{n}]", difference(*pair)) for n, pair in enumerate(zip(sent, received, strict=True))
-        )
+        return _difference_of_arrays(sent, received)
     return _difference_of_values(sent, received)
+
+
+def _difference_of_models(sent: Any, fields: Mapping[str, Any], received: Any) -> Loss | None:
+    """`sent` is a model or a dataclass with these fields."""
+    if _class_of(sent) is not _class_of(received):
+        return _other_type(sent, received)
+    # Compared on their own, because an extra field may have the name of a declared one.
+    extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, received)]
+    return _difference_of_fields(fields, _fields(received) or {}) or _difference_of_fields(*extras)
 
 
 def _difference_of_fields(sent: Mapping[str, Any], received: Mapping[str, Any]) -> Loss | None:
     if odd := sent.keys() ^ received.keys():
         return Loss(f".{min(odd)}", _CHANGED)
-    return _first((f".{name}", difference(value, received[name])) for name, value in sent.items())
+    for name, value in sent.items():
+        if loss := difference(value, received[name]):
+            return loss.within(f".{name}")
+    return None
+
+
+def _difference_of_mappings(sent: Mapping[Any, Any], received: Mapping[Any, Any]) -> Loss | None:
+    if sent.keys() != received.keys():
+        return Loss("", _KEYS)
+    for key, value in sent.items():
+        if loss := difference(value, received[key]):
+            return loss.within("[…]")
+    return None
+
+
+def _difference_of_arrays(sent: Sequence[Any], received: Sequence[Any]) -> Loss | None:
+    # A tuple may stand for a list, unless its items have names.
+    if type(sent) is not type(received) and (type(received) is not list or hasattr(sent, "_fields")):
+        return None if _equal(sent, received) else _other_type(sent, received)
+    if len(sent) != len(received):
+        return Loss("", _CHANGED)
+    for index, pair in enumerate(zip(sent, received, strict=True)):
+        if loss := difference(*pair):
+            return loss.within(f"[{index}]")
+    return None
 
 
 def _difference_of_values(sent: Any, received: Any) -> Loss | None:
