@@ -150,14 +150,30 @@ def omission(value: Any, dumped: Any) -> Loss | None:
     if isinstance(dumped, dict) and (fields := _fields(value)) is not None:
         return _omission_of_fields(value, fields, dumped)
     if isinstance(dumped, dict) and isinstance(value, Mapping):
-        if len(value) > len(dumped) and len(set(map(str, value))) < len(value):
-            return Loss("", "has keys that are the same as strings. Use strings as keys")
-        pairs: Iterable[tuple[Any, Any]] = ((value[key], dumped[key]) for key in value if key in dumped)
-        if len(value) == len(dumped) and value.keys() != dumped.keys():  # the keys have become strings
-            pairs = zip(value.values(), dumped.values(), strict=True)
-        return _first(("[…]", omission(*pair)) for pair in pairs)
+        return _omission_of_mapping(value, dumped)
     if isinstance(dumped, list) and isinstance(value, Sequence | set | frozenset):
-        return _first((f"[{n}]", omission(*pair)) for n, pair in enumerate(zip(value, dumped, strict=False)))
+        return _omission_of_items(value, dumped)
+    return None
+
+
+def _omission_of_mapping(value: Mapping[Any, Any], dumped: dict[str, Any]) -> Loss | None:
+    if len(value) > len(dumped) and len(set(map(str, value))) < len(value):
+        return Loss("", "has keys that are the same as strings. Use strings as keys")
+    pairs: Iterable[tuple[Any, Any]]
+    if len(value) == len(dumped) and value.keys() != dumped.keys():  # the keys have become strings
+        pairs = zip(value.values(), dumped.values(), strict=True)
+    else:
+        pairs = ((value[key], dumped[key]) for key in value if key in dumped)
+    for pair in pairs:
+        if loss := omission(*pair):
+            return loss.within("[…]")
+    return None
+
+
+def _omission_of_items(items: Iterable[Any], dumped: list[Any]) -> Loss | None:
+    for index, pair in enumerate(zip(items, dumped, strict=False)):
+        if loss := omission(*pair):
+            return loss.within(f"[{index}]")
     return None
 
 
@@ -177,8 +193,8 @@ def _omission_of_fields(value: Any, fields: Mapping[str, Any], dumped: Mapping[s
         )
         key = name if name in dumped or field is None else field.serialization_alias
         if key in dumped:
-            if loss := _first([(f".{name}", omission(item, dumped[key]))]):
-                return loss
+            if loss := omission(item, dumped[key]):
+                return loss.within(f".{name}")
         elif item is not None and not has_own_form and (is_kept or name in expected):
             return Loss(
                 f".{name}",
@@ -233,7 +249,3 @@ def _class_of(value: object) -> type:
 
 def _is_array(value: object) -> bool:
     return isinstance(value, Sequence) and not isinstance(value, str | bytes | bytearray)
-
-
-def _first(losses: Iterable[tuple[str, Loss | None]]) -> Loss | None:
-    return next((loss._replace(path=part + loss.path) for part, loss in losses if loss is not None), None)
