@@ -89,7 +89,7 @@ services:
       context: .
       dockerfile: deploy/Dockerfile
     pull_policy: build # even without --build: the image of an earlier release has the same tag
-    command: ["init", "--finish-move"]
+    command: ["init", "--finish-move", "--skip-indexes"]
     restart: on-failure:5 # with a limit, so that `up` reports a refusal
     depends_on:
       kafka: { condition: service_healthy }

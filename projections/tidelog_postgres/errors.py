@@ -44,8 +44,12 @@ class ProjectionRefused(ProjectionError):
     """
 
 
+class IndexNotBuilt(ProjectionError):
+    """An index that an upgrade has left out is still missing. Everything works, but some queries are slow."""
+
+
 class SchemaTooNew(ProjectionError):
-    """A later release upgraded the schema, so this one must not write to it."""
+    """A later release has changed the schema in a way that this one cannot bear."""
 
 
 class LockLost(ProjectionError):

@@ -31,11 +31,10 @@ if TYPE_CHECKING:
 _logger: Final = logging.getLogger("tidelog_projections.postgres.exclusive")
 
 SILENT_SECONDS: Final = 60
-NO_TIME_LIMITS: Final = (
-    "SELECT set_config(name, '0', true) FROM pg_settings"
-    " WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')"
-)
-"""Lifts the limits of a database role for one transaction. Servers before Postgres 17 lack the last one."""
+_TIME_LIMITS: Final = "pg_settings WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')"
+"""Servers before Postgres 17 lack the last one."""
+NO_TIME_LIMITS: Final = f"SELECT set_config(name, '0', true) FROM {_TIME_LIMITS}"  # noqa: S608
+"""Lifts the limits of a database role for one transaction."""
 _TRY_LOCK: Final = "SELECT pg_backend_pid() WHERE pg_try_advisory_xact_lock($1)"
 _HEARTBEAT_SECONDS: Final = 2.0
 _RETRY_SECONDS: Final = 0.2
@@ -102,6 +101,11 @@ async def long_transaction(connection: Connection) -> AsyncIterator[None]:
         if not is_nested:
             await connection.execute(NO_TIME_LIMITS)
         yield
+
+
+async def lift_time_limits(connection: Connection) -> None:
+    """Lift the limits of the database role for a whole session, which no pooler may lend to others."""
+    await connection.execute(f"SELECT set_config(name, '0', false) FROM {_TIME_LIMITS}")  # noqa: S608
 
 
 async def _try_lock(connection: Connection, key: int) -> int | None:

@@ -24,11 +24,16 @@ WHERE l.granted AND l.mode <> 'SIReadLock' AND l.database = {_HERE}
     AND (l.relation IN (SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace($1))
         OR l.locktype = 'advisory' AND l.objid = $2)
 """
+_BLOCKING: Final = (
+    f"SELECT {_SESSION} FROM pg_stat_activity a WHERE pid = ANY(pg_blocking_pids($1)) ORDER BY pid"
+)
 # It follows each chain of waits to its end. For any prepared transaction, Postgres gives the process id 0.
+# A concurrent build of an index waits for a `virtualxid`, which holds up nobody else.
 _BLOCKERS: Final = f"""
 WITH RECURSIVE chain AS (
     SELECT unnest(pg_blocking_pids(pid)) AS pid, waitstart FROM pg_locks JOIN pg_stat_activity USING (pid)
-    WHERE datid = {_HERE} AND waitstart < now() - make_interval(secs => $1) AND (
+    WHERE datid = {_HERE} AND waitstart < now() - make_interval(secs => $1)
+    AND locktype <> 'virtualxid' AND (
         application_name = current_setting('application_name') OR pid IN (
             SELECT pid FROM pg_locks JOIN pg_class c ON c.oid = relation
             WHERE relnamespace IN (to_regnamespace('tidelog'), to_regnamespace('tidelog_log'))
@@ -86,6 +91,11 @@ WHERE age >= $2 OR age > 0 AND began < now() - make_interval(secs => $1) ORDER B
 async def of_schema(connection: Connection, schema: str, advisory_lock: int | None) -> dict[str, str]:
     """The transactions that hold this advisory lock or a lock in the schema: their ids and descriptions."""
     return {row[0]: row[1] for row in await connection.fetch(_OF_SCHEMA, schema, advisory_lock)}
+
+
+async def blocking(connection: Connection, pid: int) -> list[str]:
+    """The descriptions of the sessions for which the session with this process id waits."""
+    return [description for (description,) in await connection.fetch(_BLOCKING, pid)]
 
 
 async def blockers(connection: Connection, seconds: float) -> list[tuple[str, str, float]]:

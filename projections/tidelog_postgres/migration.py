@@ -5,12 +5,17 @@ highest number is the version. `functions.sql` has the current functions, views 
 end of every upgrade. Nothing runs unless the version rises, so a start on a current schema takes no lock, and
 an older release never puts its functions over newer ones.
 
-Readers and projectors of the previous release keep running during an upgrade. So a migration must not drop
-or rename anything, and a new column must be nullable or have a default. What users have attached to something
-that a migration replaces is kept, or the upgrade is rolled back: see `attachments.py`.
+The previous release keeps running during an upgrade, and may start again after it. So a migration must not
+drop or rename anything, and a new column must be nullable or have a default. Two kinds of lines have a
+meaning here ("Changing SQL" in CONTRIBUTING.md):
 
-Workers of 0.2.0 refuse a log whose highest `version` is above theirs. So the log's later migrations get no
-row of their own: the number of the newest is in the column `extended_to`.
+- `-- Compatible with version 43.` lets the releases with that version or a later one start on the schema.
+  Without this line, only releases that have the migration may start: see `stored_version.py`.
+- `CREATE INDEX CONCURRENTLY` is left out of an upgrade, whose locks would stop all readers for as long as the
+  index takes. `indexes.py` builds it afterwards.
+
+What users have attached to something that a migration replaces is kept, or the upgrade is rolled back: see
+`attachments.py`.
 """
 
 from __future__ import annotations
@@ -21,8 +26,9 @@ import re
 import time
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 import asyncpg
 
@@ -33,6 +39,7 @@ from tidelog_postgres.errors import ProjectionRefused, SchemaTooNew
 from tidelog_postgres.exclusive import long_transaction
 from tidelog_postgres.jit import NO_JIT
 from tidelog_postgres.silence import end_silent
+from tidelog_postgres.stored_version import StoredVersion, read_version, record_addition, record_required
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -43,8 +50,10 @@ _logger: Final = logging.getLogger("tidelog_projections.postgres.migration")
 
 _MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""
-_LOCK_SECONDS: Final = 2
-"""How long a migration waits for a lock, while others wait behind it. Autovacuum yields after a second."""
+_WRITERS_SECONDS: Final = 2
+"""How long a migration waits for `Schema.lock`, while only the schema's writers wait behind it."""
+_LOCK_SECONDS: Final = 1.2
+"""How long it waits for a table, while all others wait behind it. Autovacuum yields after a second."""
 _PAUSE_SECONDS: Final = 60
 """The longest pause before a migration tries again."""
 _PATIENCE_SECONDS: Final = 3_600
@@ -53,22 +62,35 @@ _MIGRATION_SECONDS: Final = 3_600.0
 """Timeout of a migration, and of waiting for another process. Indexing a long history takes minutes."""
 _DROPPED: Final = frozenset({"index jobs_by_due", "index records_key", "index records_tombstones"})
 """Tidelog's own objects that migrations drop. Anything else that is lost counts as a user's."""
-_HAS_VERSION: Final = (
-    "SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')"
-)
-_IS_EXTENDED: Final = (
-    "SELECT true FROM pg_attribute WHERE attrelid = to_regclass('schema_version') AND attname = 'extended_to'"
-)
 _MISSING_GRANT: Final = """
 SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)
 WHERE NOT has_database_privilege(current_database(), 'CREATE')
 """
 _VIEW: Final = re.compile(r"^CREATE OR REPLACE VIEW (\w+) AS$(.*?);$", re.MULTILINE | re.DOTALL)
+_COMPATIBLE: Final = re.compile(r"^-- Compatible with version (\d+)\.$", re.MULTILINE)
+_LATE_INDEX: Final = re.compile(r"^CREATE INDEX CONCURRENTLY (\w+) ON (\w+) ([^;]+);", re.MULTILINE)
 _IS_TABLE: Final = "SELECT relkind <> 'v' FROM pg_class WHERE oid = to_regclass($1)"
 _VIEW_QUERY: Final = "SELECT pg_get_viewdef(to_regclass($1))"
 _DROP_DRAFT: Final = "ROLLBACK TO draft; RELEASE draft"
 
 T = TypeVar("T")
+
+
+class LateIndex(NamedTuple):
+    """An index that an upgrade leaves to `indexes.py`. `definition` is what follows the table in its SQL."""
+
+    schema: str
+    name: str
+    table: str
+    definition: str
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.name}"
+
+    @property
+    def statement(self) -> str:
+        """The SQL that builds it."""
+        return f"CREATE INDEX CONCURRENTLY {self.name} ON {self.schema}.{self.table} {self.definition}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +134,17 @@ class Schema:
         """The number of the newest migration."""
         return max(self.migrations)
 
+    @property
+    def late_indexes(self) -> list[LateIndex]:
+        """The indexes that may still be missing after an upgrade."""
+        scripts = "\n".join(self.migrations.values())
+        return [LateIndex(self.name, *found) for found in _LATE_INDEX.findall(scripts)]
+
+    def required_by(self, number: int) -> int:
+        """The lowest version that a release needs to start after the migration with this number."""
+        compatible = _COMPATIBLE.search(self.migrations[number])
+        return number if compatible is None else int(compatible[1])
+
 
 class _RunsWork(Protocol):
     def __call__(self, work: Callable[[Connection], Awaitable[T]], /) -> Awaitable[T]: ...
@@ -121,7 +154,7 @@ async def upgrade(run: _RunsWork, schema: Schema) -> int:
     """Repeat `ensure_schema` while other sessions are in its way. `run` gives each try a connection.
 
     Raises:
-        SchemaTooNew: a later release upgraded the schema.
+        SchemaTooNew: a later release has made a change that this one cannot bear.
         ProjectionRefused: as for `find_version` and `ensure_schema`, or the tables were in use for an hour.
     """
 
@@ -131,15 +164,14 @@ async def upgrade(run: _RunsWork, schema: Schema) -> int:
 
     async def attempt(connection: Connection) -> int | dict[str, str]:
         """The earlier version, or the transactions that have used the schema throughout a failed try."""
-        _check_server(connection)
-        if await _is_current(connection, schema):
-            return schema.version
         before = await find_holders(connection)
         try:
             return await ensure_schema(connection, schema)
         except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
             return {key: name for key, name in (await find_holders(connection)).items() if key in before}
 
+    if not await run(partial(_announce_upgrade, schema=schema)):
+        return schema.version
     deadline = time.monotonic() + _PATIENCE_SECONDS
     while not isinstance(found := await run(attempt), int):
         names = " and ".join(sorted(found.values())) or "other sessions"
@@ -157,11 +189,24 @@ async def upgrade(run: _RunsWork, schema: Schema) -> int:
     return found
 
 
+async def _announce_upgrade(connection: Connection, schema: Schema) -> bool:
+    """Whether the schema must be created or upgraded. An upgrade is logged, because it may have to wait."""
+    stored = await find_version(connection, schema)
+    if await _is_usable(connection, schema, stored):
+        return False
+    if 0 < stored.newest < schema.version:
+        # A warning, since an application that has not configured its logging shows nothing below.
+        _logger.warning(
+            "Upgrading the schema %s from version %d to %d.", schema.name, stored.newest, schema.version
+        )
+    return True
+
+
 async def ensure_schema(connection: Connection, schema: Schema) -> int:
     """Try once to create or upgrade the schema of the projection or of the log. Returns its earlier version.
 
     Raises:
-        SchemaTooNew: a later release upgraded it.
+        SchemaTooNew: as for `upgrade`.
         ProjectionRefused: the upgrade would lose something that a user has attached.
         LockNotAvailableError, DeadlockDetectedError: another session is in the way. Nothing has changed.
     """
@@ -171,29 +216,30 @@ async def ensure_schema(connection: Connection, schema: Schema) -> int:
         await connection.execute(
             "SELECT pg_advisory_xact_lock($1)", _MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
         )
-        version = await _version(connection, schema.name)
-        if not await _is_current(connection, schema):
-            await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
+        stored = await read_version(connection, schema.name)
+        if not await _is_usable(connection, schema, stored):
             if schema.lock is not None:
+                await connection.execute(f"SET LOCAL lock_timeout = '{_WRITERS_SECONDS}s'")
                 await connection.execute("SELECT pg_advisory_xact_lock($1)", schema.lock)
+            await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
             await migrate(connection, schema)
-    return version
+    return min(stored.newest, schema.version)
 
 
-async def find_version(connection: Connection, schema: Schema) -> int:
-    """The version of a schema in the database, even if this release does not support it. 0 if there is none.
+async def find_version(connection: Connection, schema: Schema) -> StoredVersion:
+    """The version of a schema in the database, even if this release does not support it.
 
     Raises:
         ProjectionRefused: the server is older than Postgres 14, or its encoding is not UTF-8.
     """
     _check_server(connection)
-    return await _version(connection, schema.name)
+    return await read_version(connection, schema.name)
 
 
 async def migrate(connection: Connection, schema: Schema, *, is_logged: bool = True) -> None:
     """Run the missing migrations and the functions in the caller's transaction. Raises as `ensure_schema`."""
     await _require_create(connection)
-    version = await _version(connection, schema.name)
+    stored = await read_version(connection, schema.name)
     await connection.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema.name}"')
     # Otherwise a migration that fills a table from another one would silently miss rows.
     await connection.execute("SET LOCAL row_security = off")
@@ -203,12 +249,25 @@ async def migrate(connection: Connection, schema: Schema, *, is_logged: bool = T
             f"CREATE {'' if is_logged else 'UNLOGGED'} TABLE IF NOT EXISTS schema_version"
             " (version integer PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())"
         )
-        async with schema.around(connection, version) if schema.around else nullcontext():
-            for number, script in schema.migrations.items():
-                if number > version:
-                    await _run(connection, script)
-                    await _record_version(connection, number, schema.last_row)
+        async with schema.around(connection, stored.newest) if schema.around else nullcontext():
+            await _apply_migrations(connection, schema, stored)
             await _apply_functions(connection, schema.functions)
+
+
+async def _apply_migrations(connection: Connection, schema: Schema, stored: StoredVersion) -> None:
+    """Run and record the numbered files that the schema lacks."""
+    # The tables of a new schema are empty, so it gets all its indexes at once.
+    late_index = r"CREATE INDEX \1 ON \2 \3;" if stored.newest == 0 else ""
+    required = stored.required
+    for number, script in schema.migrations.items():
+        if number <= stored.newest:
+            continue
+        await _run(connection, _LATE_INDEX.sub(late_index, script))
+        if schema.required_by(number) > required:
+            required = schema.required_by(number)
+            await record_required(connection, required, schema.last_row)
+        if number > required:
+            await record_addition(connection, number)
 
 
 async def _run(connection: Connection, script: str) -> None:
@@ -252,18 +311,6 @@ async def _needs_view(connection: Connection, name: str, query: str) -> bool:
     return True
 
 
-async def _record_version(connection: Connection, number: int, last_row: int | None) -> None:
-    if last_row is None or number <= last_row:
-        await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
-    else:
-        # `IF NOT EXISTS` would lock the table, which appends read, and so wait for a backup.
-        if not await connection.fetchval(_IS_EXTENDED):
-            await connection.execute("ALTER TABLE schema_version ADD COLUMN extended_to integer")
-        await connection.execute(
-            "UPDATE schema_version SET extended_to = $1 WHERE version = $2", number, last_row
-        )
-
-
 async def _require_create(connection: Connection) -> None:
     """Raise `ProjectionRefused` unless the role may create schemas."""
     grant = await connection.fetchval(_MISSING_GRANT)
@@ -274,29 +321,25 @@ async def _require_create(connection: Connection) -> None:
         )
 
 
-async def _version(connection: Connection, schema: str) -> int:
-    # Not `to_regclass`: in a transaction that began before the schema was created it may still find nothing.
-    if not await connection.fetchval(_HAS_VERSION, schema):
-        return 0
-    version: int | None = await connection.fetchval(
-        "SELECT max(greatest(version, (to_jsonb(v) ->> 'extended_to')::integer))"  # noqa: S608  our own name
-        f' FROM "{schema}".schema_version v'  # the column may be missing
-    )
-    return version or 0
-
-
-async def _is_current(connection: Connection, schema: Schema) -> bool:
-    """Whether the schema needs no upgrade. Raises `SchemaTooNew` if a later release has upgraded it."""
-    version = await _version(connection, schema.name)
-    if version > schema.version:
-        raise SchemaTooNew(
-            f"the schema {schema.name!r} has version {version}, and this release of Tidelog supports versions"
-            f" up to {schema.version}. Upgrade this process. To stay on this release, follow"
-            " docs/runbooks/upgrading.md#going-back"
-        )
-    if version < schema.version:
+async def _is_usable(connection: Connection, schema: Schema, stored: StoredVersion) -> bool:
+    """Whether this release can use the schema as it is. Raises `SchemaTooNew` if it never can."""
+    if stored.newest < schema.version:
         return False
-    return schema.is_damaged is None or not await connection.fetchval(schema.is_damaged)
+    if stored.required > schema.version:
+        raise _too_new(schema, stored)
+    if schema.is_damaged is None or not await connection.fetchval(schema.is_damaged):
+        return True
+    if stored.newest > schema.version:  # the repair would put older functions over newer ones
+        raise _too_new(schema, stored)
+    return False
+
+
+def _too_new(schema: Schema, stored: StoredVersion) -> SchemaTooNew:
+    return SchemaTooNew(
+        f"the schema {schema.name!r} has version {stored.newest}, and this release of Tidelog supports"
+        f" versions up to {schema.version}. Upgrade this process. To stay on this release, follow"
+        " docs/runbooks/upgrading.md#going-back"
+    )
 
 
 def _check_server(connection: Connection) -> None:

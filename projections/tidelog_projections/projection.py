@@ -122,7 +122,7 @@ class Projection:
         Raises:
             ProjectionUnavailable: the server does not respond, or rejects the user, password or database.
             ProjectionRefused: with `migrate`: the server is too old, or the role may not create the schema.
-            SchemaTooNew: with `migrate`: a later release upgraded the schema.
+            SchemaTooNew: with `migrate`: a later release has made a change that this one cannot bear.
             EmbeddedPostgresError: the embedded server does not start, or is not installed.
         """
         if not migrate:

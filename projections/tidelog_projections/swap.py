@@ -153,21 +153,12 @@ async def _plan(connection: Connection, address: str) -> _Plan:
         new = [each for each in new if each.parent != _ARCHIVE]
         ours.remove(_ARCHIVE)
     old = [each for each in old if (each.parent if each.kind == "INDEX" else each.subject) in ours]
-    missing = absent((each for each in new if each.category in {"subject", "column", "type", "key"}), old)
-    needed = [each for each in missing if each.kind != "INDEX"]
-    successors = new
-    if ALL_TRANSITIONS in _names(old, "TABLE"):
-        # `ALL_TRANSITIONS` is still a table, as in release 0.2.0. That table serves as well as the view.
-        needed = [each for each in needed if each.parent not in _BEHIND_THE_HISTORY_VIEW]
-        needed = [each for each in needed if (each.subject, each.category) != (ALL_TRANSITIONS, "subject")]
-        successors = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_TRANSITIONS), *new]
-    lost = unrestorable(old, successors) if missing else []
-    if needed and lost:
-        gone = {each.subject for each in needed if each.category == "subject"}
-        damage = listed(each for each in needed if each.category == "subject" or each.subject not in gone)
+    missing = _missing(new, old)
+    lost = _lost_by_replacing(new, old) if missing else []
+    if lost and (damage := _damage(missing, old)):
         obstacles.append(
-            f"the tables must be replaced, since they lack {damage}, and these would be lost with them:"
-            f" {listed(lost)} (remove them, and create them again afterwards)"
+            f"the tables must be replaced, since they lack {listed(damage)}, and these would be lost with"
+            f" them: {listed(lost)} (remove them, and create them again afterwards)"
         )
     if obstacles:
         raise ProjectionRefused(
@@ -175,6 +166,35 @@ async def _plan(connection: Connection, address: str) -> _Plan:
             " changed. Then run `tidelog rebuild`"
         )
     return _Plan(new, old, keeps_tables=not missing or bool(lost))
+
+
+def _missing(new: list[Attachment], old: list[Attachment]) -> list[Attachment]:
+    """What the old schema lacks of Tidelog's, except for the indexes that a projector builds."""
+    late = {index.name for index in PROJECTION.late_indexes}
+    structure = [each for each in new if each.category in {"subject", "column", "type", "key"}]
+    return [each for each in absent(structure, old) if each.subject not in late]
+
+
+def _damage(missing: list[Attachment], old: list[Attachment]) -> list[Attachment]:
+    """The missing things without which the old tables cannot stay. A missing table stands for its columns."""
+    needed = [each for each in missing if each.kind != "INDEX"]
+    if _has_history_of_0_2_0(old):
+        needed = [each for each in needed if each.parent not in _BEHIND_THE_HISTORY_VIEW]
+        needed = [each for each in needed if (each.subject, each.category) != (ALL_TRANSITIONS, "subject")]
+    gone = {each.subject for each in needed if each.category == "subject"}
+    return [each for each in needed if each.category == "subject" or each.subject not in gone]
+
+
+def _lost_by_replacing(new: list[Attachment], old: list[Attachment]) -> list[Attachment]:
+    """What users have attached to the old tables, and cannot be given to the new ones."""
+    if _has_history_of_0_2_0(old):
+        new = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_TRANSITIONS), *new]
+    return unrestorable(old, new)
+
+
+def _has_history_of_0_2_0(old: list[Attachment]) -> bool:
+    """Whether `ALL_TRANSITIONS` is still a table. That table serves as well as the view."""
+    return ALL_TRANSITIONS in _names(old, "TABLE")
 
 
 def _as_of_0_2_0(fact: Attachment) -> Attachment:

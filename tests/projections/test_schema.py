@@ -19,7 +19,10 @@ from tidelog_projections.versions import PROJECTION, SCHEMA_VERSION
 async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_dsn: str) -> None:
     projections = await asyncio.gather(*(Projection.connect(postgres_dsn, migrate=True) for _ in range(4)))
     async with Tables.of(postgres_dsn) as tables:
-        versions = await tables.tuples("SELECT version FROM schema_version ORDER BY version")
+        versions = await tables.tuples(
+            "SELECT version FROM schema_version"
+            " UNION ALL SELECT added_to FROM schema_version WHERE added_to > 0 ORDER BY 1"
+        )
     await asyncio.gather(*(projection.close() for projection in projections))
     names = {file.name for file in (resources.files("tidelog_projections") / "schema").iterdir()}
     assert versions == sorted((int(name.partition("_")[0]),) for name in names - {"functions.sql"})

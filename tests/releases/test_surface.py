@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,8 @@ EDITED_IN_0_2_0 = (
 WITHOUT_FUNCTIONS = json.loads((FOLDER / "without_functions.json").read_bytes())
 """0.4.0 moved the functions, views and triggers of these migrations to `functions.sql`. These are the
 checksums of what was left, or None if nothing was. They never change either."""
+BUILT_CONCURRENTLY = "projections/tidelog_projections/schema/043_debounces.sql"
+"""0.11.0 added the word CONCURRENTLY to this migration of 0.10.0. It leaves the same index."""
 INTERNAL = {"0.1.0: import tidelog.JobRecord has lost begin", "0.1.0: call tidelog.JobRecord.begin is gone"}
 """The engine's own method, which the reference of 0.1.0 showed by mistake."""
 
@@ -63,4 +66,8 @@ def test_released_migrations_are_unchanged(release):
         }
     assert released
     released = {name: WITHOUT_FUNCTIONS.get(name, digest) for name, digest in released.items()}
-    assert {name: migrations(ROOT).get(name) for name in released} == released
+    found = migrations(ROOT)
+    if found[BUILT_CONCURRENTLY] != released.get(BUILT_CONCURRENTLY):
+        as_in_0_10_0 = (ROOT / BUILT_CONCURRENTLY).read_bytes().replace(b" CONCURRENTLY", b"")
+        found[BUILT_CONCURRENTLY] = sha256(as_in_0_10_0).hexdigest()
+    assert {name: found.get(name) for name in released} == released

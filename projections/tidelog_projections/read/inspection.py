@@ -17,7 +17,8 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_postgres.connection import Postgres
 from tidelog_postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
 from tidelog_postgres.errors import ProjectionError
-from tidelog_postgres.migration import find_version
+from tidelog_postgres.indexes import IndexState, unbuilt_indexes
+from tidelog_postgres.migration import LateIndex, find_version
 from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
@@ -106,7 +107,8 @@ class Inspection:
         failed_records: the dead-lettered and quarantined jobs of sources that stop no key: their type, queue,
             state and number.
         ignoring_keys: the queues whose jobs have concurrency keys to no effect.
-        unwritten, hides_values: see the functions of these names.
+        unwritten, hides_values, unbuilt_indexes: see the functions of these names.
+        is_compatible: whether this release may start on the schema, even if a later release has upgraded it.
     """
 
     address: str
@@ -133,6 +135,8 @@ class Inspection:
     ignoring_keys: tuple[QueueName, ...] = ()
     unwritten: tuple[tuple[str, int, str], ...] = ()
     hides_values: bool = False
+    unbuilt_indexes: dict[LateIndex, IndexState] = field(default_factory=dict)
+    is_compatible: bool = False
 
 
 def count_failures(activities: Iterable[Activity]) -> Counter[str | None]:
@@ -184,10 +188,11 @@ async def _inspect(connection: Connection, postgres: Postgres) -> Inspection:
 
     aside = {read: asyncio.create_task(read_aside(read)) for read in (_read_progress, _read_jobs)}
     try:
+        version = await find_version(connection, PROJECTION)
         inspection = Inspection(
             postgres.address,
             server_version=server_version,
-            schema_version=await find_version(connection, PROJECTION),
+            schema_version=version.newest,
             clock_ahead=server_time / SECOND - (sent_at + half_trip),
             clock_within=half_trip,
         )
@@ -196,7 +201,7 @@ async def _inspect(connection: Connection, postgres: Postgres) -> Inspection:
         found = await _read_queues(connection, server_time)
         for read, task in aside.items():
             found |= await task or await read(connection, server_time)
-        return replace(inspection, **found)
+        return replace(inspection, **found, is_compatible=version.required <= SCHEMA_VERSION)
     finally:
         for task in aside.values():
             task.cancel()
@@ -241,6 +246,7 @@ async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
         "broken_schedules": await broken(connection),
         "skipping_schedules": await skipping(connection),
         "ignoring_keys": await ignoring_keys(connection),
+        "unbuilt_indexes": await unbuilt_indexes(connection, PROJECTION),
         "positions": await queries.positions(connection),
     }
 

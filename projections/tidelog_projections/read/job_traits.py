@@ -69,9 +69,11 @@ _IS_UNDO: Final = f"""j.caller IS NOT NULL AND EXISTS (
     )
     SELECT FROM above WHERE is_undo
 )"""
-_HAS_SUCCESSOR: Final = """j.unique_key IS NOT NULL AND (j.had_successor IS TRUE OR (
-    SELECT max(n.enqueue_sequence) FROM tidelog.jobs n WHERE n.queue = j.queue AND n.unique_key = j.unique_key
-) > j.enqueue_sequence)"""
+_HAS_SUCCESSOR: Final = """j.unique_key IS NOT NULL AND (
+    (j.superseded_sequence = j.enqueue_sequence) IS TRUE OR j.enqueue_sequence < (
+        SELECT max(enqueue_sequence) FROM tidelog.jobs WHERE queue = j.queue AND unique_key = j.unique_key
+    )
+)"""
 _TRIES: Final = f"""
 SELECT j.job_id, j.returned > 0, n.name,
     CASE WHEN j.terminal_at IS NULL THEN coalesce(n.error, j.last_error) END

@@ -1,6 +1,6 @@
 -- A requeue or revive of a list must know which jobs are older changes of a debounce.
 ALTER TABLE jobs ADD COLUMN replaces boolean; -- true if it has a `unique_key` and its `on_conflict` was not Reject, unless a release before 0.10.0 wrote the event or the row
-CREATE INDEX jobs_by_unique_key ON jobs (queue, unique_key, enqueue_sequence) WHERE unique_key IS NOT NULL;
+CREATE INDEX CONCURRENTLY jobs_by_unique_key ON jobs (queue, unique_key, enqueue_sequence) WHERE unique_key IS NOT NULL;
 
 -- Roles with grants on single columns get the same for the new column as for `unique_key`.
 DO $$

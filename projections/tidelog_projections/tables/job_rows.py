@@ -180,14 +180,16 @@ FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))},
 """
 _PURGED_KEYS: Final = (("queue", "text"), ("unique_key", "text"), ("enqueue_sequence", "bigint"))
 # Jobs are mostly purged in the order of their enqueues, so this rarely finds a row.
-# `ORDER BY` leaves the planner only the index `jobs_by_unique_key`.
+# `ORDER BY` leaves the planner only the index `jobs_by_unique_key`. Until an upgrade has built that index,
+# each purge would scan the table, so no job is marked.
 _MARK_OLDER: Final = f"""
-UPDATE jobs SET had_successor = true WHERE ctid = ANY(ARRAY(
+UPDATE jobs SET superseded_sequence = enqueue_sequence WHERE ctid = ANY(ARRAY(
     SELECT older.place FROM {unnest(_PURGED_KEYS)}, LATERAL (
-        SELECT ctid AS place, had_successor FROM jobs
+        SELECT ctid AS place, superseded_sequence = enqueue_sequence AS is_marked FROM jobs
         WHERE queue = new.queue AND unique_key = new.unique_key AND enqueue_sequence < new.enqueue_sequence
         ORDER BY enqueue_sequence OFFSET 0
-    ) AS older WHERE older.had_successor IS NULL
+    ) AS older WHERE older.is_marked IS NOT TRUE
+        AND (SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('jobs_by_unique_key'))
 ))"""
 _INSERT_TAGS: Final = insert(
     "job_tags",

@@ -11,7 +11,7 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.move import move_if_in_postgres
 from tidelog.cli.options import JsonOption
-from tidelog.runtime.connections import open_log
+from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.initialising import has_log_in_postgres
 
 if TYPE_CHECKING:
@@ -52,11 +52,18 @@ async def init(
         ),
     ] = False,
     as_json: JsonOption = False,
+    skip_indexes: Annotated[
+        bool,
+        typer.Option(
+            "--skip-indexes",
+            help="Leave new indexes of existing tables to the projectors, which build them as they run.",
+        ),
+    ] = False,
 ) -> None:
     """Create the topics and the Postgres schema. Safe to repeat.
 
-    Upgrades an older schema, and applies TIDELOG_LOG_RETENTION. Fails if existing topics have incompatible
-    settings.
+    Upgrades an older schema, builds its new indexes beside running jobs, and applies TIDELOG_LOG_RETENTION.
+    Fails if existing topics have incompatible settings.
     """
     from tidelog_projections.versions import SCHEMA_VERSION
 
@@ -66,6 +73,8 @@ async def init(
             await _refuse_new_move(settings)
         await move_if_in_postgres(settings)
     result = await initialise(settings, reply_partitions)
+    if not skip_indexes and result.schema_found:  # a new schema has all its indexes
+        await _build_indexes(settings)
     if finalize:
         async with open_log(settings) as log:
             is_new = await log.finalize_upgrade()
@@ -84,6 +93,19 @@ async def init(
     print_line(f"Postgres {result.postgres}: {schema}")
     for difference in result.weaker:
         print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
+
+
+async def _build_indexes(settings: Settings) -> None:
+    """A failure is only reported, because the installation works, and a deploy must not stop for it."""
+    from tidelog_postgres.errors import IndexNotBuilt
+    from tidelog_postgres.indexes import build_indexes
+    from tidelog_projections.versions import PROJECTION
+
+    async with open_projection(settings) as projection:
+        try:
+            await build_indexes(projection.postgres, PROJECTION, print_message)
+        except IndexNotBuilt as error:
+            print_message(f"tidelog: {error}")
 
 
 async def _refuse_new_move(settings: Settings) -> None:

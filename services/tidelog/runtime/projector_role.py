@@ -19,6 +19,8 @@ from tidelog.util.clock import gather
 from tidelog.util.together import meanwhile
 from tidelog_postgres.address import is_postgres
 from tidelog_postgres.embedded import require_server
+from tidelog_postgres.indexes import build_indexes_patiently
+from tidelog_projections.versions import PROJECTION
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -27,7 +29,7 @@ logger = logging.getLogger("tidelog.cli")
 async def open_projector(
     settings: Settings, *, metrics_enabled: bool, probe: Probe | None = None
 ) -> AsyncIterator[Role]:
-    """Open a projector. It creates or upgrades the schema of the tables.
+    """Open a projector. It creates or upgrades the schema of the tables, and builds new indexes as it runs.
 
     `probe` learns whether it is at work, even without metrics.
     """
@@ -59,7 +61,8 @@ async def open_projector(
                 return projecting.has_joined and await log_responds(log, settings.topics)
 
             async def run(stop: asyncio.Event) -> None:
-                async with nullcontext() if probe is None else meanwhile(probe.run(is_ready)):
+                probing = nullcontext() if probe is None else meanwhile(probe.run(is_ready))
+                async with probing, meanwhile(build_indexes_patiently(projection.postgres, PROJECTION)):
                     await gather(role(stop) for role in roles)
 
             if not metrics_enabled:

@@ -23,6 +23,8 @@ from tidelog.util.liveness import silent_seconds
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 from tidelog_postgres.errors import ProjectionRefused
+from tidelog_postgres.indexes import IndexState
+from tidelog_postgres.migration import LateIndex
 from tidelog_projections.read.inspection import Inspection, inspect
 from tidelog_projections.versions import SCHEMA_VERSION
 
@@ -57,6 +59,7 @@ async def check_workers(_: CheckContext) -> list[Finding]:
     ]
 
 
+_INDEX_RUNBOOK: Final = "docs/runbooks/upgrading.md#an-index-is-missing"
 NAMES: Final = tuple(name for name, check in CHECKS.items() if not check.on_request)
 """The checks that run by default."""
 _FUNCTIONS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
@@ -222,11 +225,11 @@ def judge_log(address: str, found: LogDescription) -> Finding:
 
 
 def judge_postgres(found: Inspection) -> Finding:
-    """The versions of server and schema."""
+    """The versions of server and schema, and the indexes that an upgrade has still to build."""
     server = f"{found.address}: PostgreSQL {found.server_version}"
     version = found.schema_version
-    if version == SCHEMA_VERSION:
-        return Finding(_POSTGRES, Health.OK, f"{server}, schema version {version}")
+    if version == SCHEMA_VERSION or found.is_compatible:
+        return _judge_indexes(f"{server}, schema version {version}", found.unbuilt_indexes)
     if version > SCHEMA_VERSION:
         return Finding(
             _POSTGRES,
@@ -242,3 +245,15 @@ def judge_postgres(found: Inspection) -> Finding:
             "Upgrade the schema: `tidelog init`.",
         )
     return Finding(_POSTGRES, Health.ERROR, f"{server}, without a schema", "Create it: `tidelog init`.")
+
+
+def _judge_indexes(message: str, unbuilt: Mapping[LateIndex, IndexState]) -> Finding:
+    if not unbuilt:
+        return Finding(_POSTGRES, Health.OK, message)
+    message += f", without the index {' and '.join(map(str, unbuilt))}, so some queries are slow"
+    advice = (
+        "Build it: `tidelog init`, as the role that owns the tables. Jobs and queries continue meanwhile."
+    )
+    if IndexState.BUILDING in unbuilt.values():
+        advice = "A session is building it. `tidelog init` shows the progress."
+    return Finding(_POSTGRES, Health.WARNING, message, advice, runbook=_INDEX_RUNBOOK)

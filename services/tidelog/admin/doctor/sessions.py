@@ -16,7 +16,7 @@ from tidelog_projections.projection import Projection
 
 POSTGRES: Final = "postgres"
 _WAIT_SECONDS: Final = 3.0
-"""Shorter waits for a lock are normal. Those behind a migration take 2 s."""
+"""Shorter waits for a lock are normal. Those behind a migration take up to 2 s."""
 _SNAPSHOT_SECONDS: Final = 3_600
 _SNAPSHOT_TRANSACTIONS: Final = 100_000
 _TIMEOUT_SECONDS: Final = 10.0
