@@ -1,6 +1,7 @@
 """Upgrades a running installation from each release to this tree, as docs/runbooks/upgrading.md describes.
 
 It then upgrades another one in the reverse order, as happens when an application gets the release first.
+With the last release, it also goes forward, back and forward again, with single roles and with `tidelog up`.
 On Postgres, it also replaces a `tidelog up` of 0.9.0 whose commands take that release's shortcut.
 Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
 """
@@ -16,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
@@ -35,7 +37,8 @@ SECONDS = 180
 ROUNDS = 8
 """How many rounds of jobs each application must complete after each step."""
 APP = "tests.releases.strict_shop:app"
-ORDERS = ("right", "reverse", "shortcut")
+ORDERS = ("right", "reverse", "back", "shortcut")
+SINGLE_ROLES = ("projector", "engine", "worker", "observer", "client")
 ROLES = {
     "projector": ["tidelog", "projector"],
     "engine": ["tidelog", "engine"],
@@ -156,7 +159,7 @@ def enqueue_saga(site: Site) -> None:
 def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizing: bool) -> None:
     site.run("new", "init")
     site.keep_working("init")
-    for role in ("projector", "engine", "worker", "observer", "client"):
+    for role in SINGLE_ROLES:
         site.start("new", role)
         site.keep_working(f"a new {role} beside the old one")
         if role == "worker":
@@ -201,6 +204,30 @@ def upgrade_in_reverse(site: Site, old: dict[str, Process], release: Release) ->
             if site.lines("saga.txt"):
                 raise UpgradeFailed("a saga has begun with an engine that knows no undos")
     enqueue_for_later(site)
+
+
+def deploy(site: Site, age: str, roles: Sequence[str]) -> None:
+    """Start these roles at once, and then stop all earlier processes, as an ordinary deploy does."""
+    earlier = list(reversed(site.running))
+    for role in roles:
+        site.start(age, role)
+    site.keep_working(f"the {age} release runs beside the other one: {', '.join(roles)}")
+    site.stop(*earlier)
+    site.keep_working(f"only the {age} release runs")
+
+
+def go_back_and_forth(site: Site) -> None:
+    for roles in (SINGLE_ROLES, ("up", "client")):
+        deploy(site, "new", roles)  # without `init`, so the start upgrades the schemas
+        if roles is SINGLE_ROLES:
+            enqueue_for_later(site)
+        site.run("old", "init")
+        deploy(site, "old", roles)
+        site.run("old", "rebuild")
+        site.run("old", "doctor", "--only", "log,postgres,rejects")
+        site.keep_working("the old release has rebuilt the tables")
+    deploy(site, "new", SINGLE_ROLES)
+    enqueue_saga(site)
 
 
 def upgrade_from_the_shortcut(site: Site, old: dict[str, Process]) -> None:
@@ -301,7 +328,7 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path, orde
     variables = {"TIDELOG_POSTGRES": dsn, "TIDELOG_PARTITIONS": "4"}
     if kafka is not None:
         variables |= {"TIDELOG_LOG": f"kafka://{kafka}", "TIDELOG_PREFIX": f"upgrade-{uuid4().hex[:8]}"}
-    roles = ["projector", "engine", "worker", "observer", "client"]
+    roles = SINGLE_ROLES
     if order == "shortcut":
         variables["TIDELOG_SHORTCUT"], roles = "on", ["up", "client"]
     site = Site(folder, variables, release)
@@ -311,6 +338,8 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path, orde
         site.keep_working(f"{release} runs")
         if order == "reverse":
             upgrade_in_reverse(site, old, release)
+        elif order == "back":
+            go_back_and_forth(site)
         elif order == "shortcut":
             upgrade_from_the_shortcut(site, old)
         elif release.version == "0.1.0":
@@ -340,11 +369,12 @@ def main() -> int:
         if given.release in (None, release.version) and given.log in (None, log)
         if (release.version, log) != ("0.1.0", "postgres")
         if order != "shortcut" or (release.version, log) == ("0.9.0", "postgres")
+        if order != "back" or release == RELEASES[-1]
     ]
     if not cases:
         parser.error(
-            "0.1.0 had no log in Postgres, engines before 0.4.0 reject new workers' claims, and only 0.9.0"
-            " had the shortcut, on Postgres"
+            "0.1.0 had no log in Postgres, engines before 0.4.0 reject new workers' claims, only the last"
+            " release may come back, and only 0.9.0 had the shortcut, on Postgres"
         )
     folder = Path(tempfile.mkdtemp(prefix="tidelog-upgrade-"))
     failures = 0
