@@ -170,6 +170,7 @@ nav:
           - contract/operations.md
           - contract/postgres.md
           - contract/recovery.md
+          - contract/upgrades.md
           - contract/http.md
           - contract/metrics.md
       - For other languages:
@@ -199,3 +200,4 @@ nav:
       - adr/0020-watches-announce-jobs.md
       - adr/0021-a-failure-keeps-what-its-repair-needs.md
       - adr/0022-leases-follow-the-log.md
+      - adr/0023-an-upgrade-can-be-taken-back.md
