@@ -18,6 +18,7 @@ from typing import assert_never
 
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver.attempts import Attempts
+from tidelog.roles.worker.driver.claim_commands import ClaimCommands
 from tidelog.roles.worker.driver.claims import EMPTY_POLL_SECONDS, Claims
 from tidelog.roles.worker.driver.leases import Heartbeats
 from tidelog.roles.worker.driver.prefetch import Prefetched
@@ -137,14 +138,11 @@ class Driver:
         self._reports = Reports(worker_id, partitions, self._next_id, settings.lease_seconds)
         self._prefetched = Prefetched(settings, self._reports)
         self._claims = Claims(
-            worker_id,
+            ClaimCommands(worker_id, settings, self._next_id, retries or {}, job_types),
             settings,
             policy,
             partitions,
-            self._next_id,
-            retries or {},
             self._prefetched.wanted,
-            job_types,
             may_crash=may_crash,
         )
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
