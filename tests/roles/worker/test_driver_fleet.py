@@ -415,15 +415,17 @@ def test_with_an_engine_of_an_earlier_release_a_worker_polls(queues, unknown_fie
     assert len(caplog.records) <= 4, "one for each partition"
 
 
-def test_once_the_engine_is_upgraded_a_worker_stops_polling_in_turns():
+def test_once_the_engine_is_upgraded_a_worker_stops_polling_in_rotation():
     fleet = Fleet(unknown_fields=("watch",))
     worker = fleet.add_worker(named(30), concurrency=1)
     fleet.run(5)
     fleet.unknown_fields = ()
     fleet.tell(worker, *(Answered(Hello(partition=each)) for each in range(PARTITIONS)))
+    fleet.run(1)  # after any takeover, the worker asks each queue once, which would find the job too
     job = fleet.enqueue("q29")
     fleet.run(0.25)
     assert job in fleet.started
+    assert {claim.queue for claim in fleet.claims_since(5) if claim.watch} == set(named(30))
 
 
 def test_until_empty_polls_only_the_queue_whose_job_is_held_back():
