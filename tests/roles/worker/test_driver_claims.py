@@ -303,7 +303,7 @@ def drain(sim: Simulation, due: dict[str, int], *, run=0.0, trip=0.005) -> Itera
 @pytest.mark.parametrize(
     "weights", [{"a": 2, "b": 1}, {"a": 6, "b": 3, "c": 1}, dict.fromkeys("abcdefgh", 1)]
 )
-def test_queues_with_a_backlog_take_turns_by_whole_claims_in_proportion(weights: dict[str, int]) -> None:
+def test_queues_with_a_backlog_rotate_by_whole_claims_in_proportion(weights: dict[str, int]) -> None:
     sim = Simulation(Weighted(weights), concurrency=10)
     rounds = itertools.islice(drain(sim, dict.fromkeys(weights, 10_000), run=0.1), 1, 100)
     jobs = Counter()
@@ -314,13 +314,15 @@ def test_queues_with_a_backlog_take_turns_by_whole_claims_in_proportion(weights:
             assert abs(jobs[queue] - 10 * number * weight / sum(weights.values())) <= 10
 
 
-@pytest.mark.parametrize(("weight", "longest_turn"), [(1, 11), (1_000, 1)])
-def test_with_short_jobs_a_turn_has_several_claims_unless_the_queue_is_light(weight, longest_turn) -> None:
+@pytest.mark.parametrize(("weight", "longest_slice"), [(1, 11), (1_000, 1)])
+def test_with_short_jobs_a_time_slice_has_several_claims_unless_the_queue_is_light(
+    weight, longest_slice
+) -> None:
     sim = Simulation(Weighted({"a": weight, "b": 1}), concurrency=10)
     rounds = itertools.islice(drain(sim, {"a": 10_000, "b": 10_000}, trip=0.0099), 1, 600)
-    turns = [(queue, len(list(same))) for queue, same in itertools.groupby(map("".join, rounds))]
-    assert max(length for queue, length in turns if queue == "b") == longest_turn
-    assert min(length for queue, length in turns[:-1] if queue == "a") >= 11
+    slices = [(queue, len(list(same))) for queue, same in itertools.groupby(map("".join, rounds))]
+    assert max(length for queue, length in slices if queue == "b") == longest_slice
+    assert min(length for queue, length in slices[:-1] if queue == "a") >= 11
 
 
 def test_the_first_job_of_an_idle_queue_does_not_wait_for_the_turns_of_the_others() -> None:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from math import inf
+from typing import NamedTuple
 
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName, queue_name
 
 MAX_WEIGHT = 1_000_000
-_TURN_SECONDS = 0.1
-"""How long the heaviest queue keeps its turn. A claim that goes where the last one went shares a transaction
-with the reports of its jobs."""
+_TIME_SLICE_SECONDS = 0.1
+"""How long all claims go to the heaviest queue before the rotation continues. A claim that goes where the
+last one went shares a transaction with the reports of its jobs."""
 
 
 class BadDispatch(TidelogError):
@@ -31,7 +31,7 @@ class DispatchPolicy(ABC):
         """Distribute all `slots` over the `candidates`, if there are any."""
 
     @abstractmethod
-    def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
+    def choose_backlog(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
         """Choose the queue with a backlog that gets all these shares, in one claim."""
 
     def charge(self, queue: QueueName, jobs: int, candidates: Collection[QueueName]) -> None:  # noqa: B027
@@ -53,15 +53,22 @@ class Strict(DispatchPolicy):
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
         return {min(candidates, key=self.rank): slots} if candidates and slots > 0 else {}
 
-    def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:  # noqa: ARG002
+    def choose_backlog(self, shares: Mapping[QueueName, int], now: float) -> QueueName:  # noqa: ARG002
         return min(shares, key=self.rank)
+
+
+class _TimeSlice(NamedTuple):
+    """Until `ends_at`, `queue` gets the slots of all queues with a backlog."""
+
+    queue: QueueName
+    ends_at: float
 
 
 class Weighted(DispatchPolicy):
     """Smooth weighted round robin: slots in proportion to the weights, evenly interleaved.
 
     Weights of 6 and 3 give a b a a b a …, not six in a row. Queues with a backlog lend each other their slots
-    for a turn, and the next turn goes to the queue that is owed most.
+    for a time slice, and the next slice goes to the queue that is owed most.
 
     Raises:
         BadDispatch: no queue, an invalid name, or a weight outside 1 to 1,000,000.
@@ -76,7 +83,7 @@ class Weighted(DispatchPolicy):
         self._weights = {_checked(queue): weight for queue, weight in weights.items()}
         self._credit = dict.fromkeys(self._weights, 0)
         self._owed = dict.fromkeys(self._weights, 0)
-        self._turn: tuple[QueueName | None, float] = None, -inf
+        self._slice: _TimeSlice | None = None
         super().__init__(sorted(self._weights, key=lambda queue: -self._weights[queue]))
 
     def share(self, slots: int, candidates: Collection[QueueName]) -> dict[QueueName, int]:
@@ -93,16 +100,15 @@ class Weighted(DispatchPolicy):
             shares[chosen] = shares.get(chosen, 0) + 1
         return shares
 
-    def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
+    def choose_backlog(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
         for name, share in shares.items():
             self._owed[name] += share
-        queue, ends_at = self._turn
-        if queue is None or queue not in shares or now >= ends_at:
+        if self._slice is None or self._slice.queue not in shares or now >= self._slice.ends_at:
             queue = max(shares, key=self._owed.__getitem__)
             heaviest = max(self._weights[name] for name in shares)
-            self._turn = queue, now + _TURN_SECONDS * self._weights[queue] / heaviest
-        self._owed[queue] -= sum(shares.values())
-        return queue
+            self._slice = _TimeSlice(queue, now + _TIME_SLICE_SECONDS * self._weights[queue] / heaviest)
+        self._owed[self._slice.queue] -= sum(shares.values())
+        return self._slice.queue
 
     def charge(self, queue: QueueName, jobs: int, candidates: Collection[QueueName]) -> None:
         for name, share in self.share(jobs, candidates).items():

@@ -204,8 +204,8 @@ def average_delay(returns: int) -> int:
 
 def return_delay(grant: Grant) -> float:
     """For how many seconds to return a job that cannot start now."""
-    # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
-    # go to the same wrong worker every time.
+    # Idle workers get jobs in rotation. Without jitter, returned jobs would keep their order, and each
+    # would go to the same wrong worker every time.
     return average_delay(returns_of(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
 
 

@@ -358,7 +358,7 @@ class Claims:
         slots = sum(shares.values())
         if not slots:
             return []
-        queue = self._queues.by_name[self._policy.take_turn(shares, now)]
+        queue = self._queues.by_name[self._policy.choose_backlog(shares, now)]
         return [
             self._claim(queue, min(slots - first, MAX_CLAIMED_JOBS), now, prefetch=self._prefetch_for(queue))
             for first in range(0, slots, MAX_CLAIMED_JOBS)

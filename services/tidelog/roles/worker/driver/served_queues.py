@@ -27,7 +27,7 @@ class QueueState(Enum):
 
     - A reply without "more due" makes the queue IDLE, from any state. So does a reply that asks for the retry
       policies.
-    - A claim or watch that was rejected or not sent turns either backlog into ANNOUNCED.
+    - A claim or watch that was rejected or not sent moves a queue from either backlog state to ANNOUNCED.
     - An IDLE queue also becomes ANNOUNCED when the worker must ask without having been told of a job: at its
       start if it has more queues than slots, and again and again if the queue's engine has no watches.
     - A reply that is lost, or that comes after the worker has stopped waiting for it, changes no state.

@@ -58,7 +58,7 @@ class Suspects:
         self.waiting: list[tuple[Grant, float]] = []
 
     def includes(self, grant: Grant, now: float) -> bool:
-        """Whether a job with lost leases must wait for its turn. An outage would explain its losses."""
+        """Whether a job with lost leases must wait until it is chosen. An outage would explain its losses."""
         returns = outcomes.returns_of(grant)
         back_by = self._granted_at(grant) + from_seconds(2 * outcomes.average_delay(returns) + _SPARE_SECONDS)
         can_wait = returns < _MAX_RELEASES and back_by < (grant.deadline or inf)

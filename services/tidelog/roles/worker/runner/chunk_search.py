@@ -31,7 +31,7 @@ class Search:
     """How often a failed call is repeated. Workers that share a quota are refused several times in a row."""
 
     def trials(self, members: list[ChunkMember]) -> Iterator[Trial]:
-        """Yield the calls of a turn. A job that still waits afterwards has failed.
+        """Yield the calls that a chunk makes with its permit. A job that still waits afterwards has failed.
 
         A part that fails is split, down to single jobs. The call is repeated first if it was for all jobs or
         for one, or if repeats have lately helped. If the whole chunk fails, or several parts in a row, the

@@ -1,7 +1,10 @@
-"""Gathers attempts into chunks, and decides when each chunk has its turn (docs/contract/chunks.md).
+"""Gathers attempts into chunks, and decides when each chunk may call its handler (docs/contract/chunks.md).
 
 Each attempt has its own task, in which it joins a chunk in place of calling the handler. An attempt never
 leaves during a call for it. So no job is retried, and no slot is free, while the call still works.
+
+A chunk needs a *permit* for its calls, as from a semaphore, and keeps it until the last of them has ended. A
+handler has as many permits as its option `calls` says, or any number without that option.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ _MAX_SHRUNK: Final = 10_000
 
 
 @dataclass(slots=True, eq=False)
-class _Turns:
-    """The chunks of one handler that wait for a turn, and those that have one."""
+class _Permits:
+    """The chunks of one handler that wait for a permit, and those that have one."""
 
     ready: deque[_Chunk] = field(default_factory=deque)
     running: set[_Chunk] = field(default_factory=set)
@@ -57,11 +60,11 @@ class _Turns:
 
 @dataclass(slots=True, eq=False)
 class _Chunk:
-    """A chunk fills until it is full or has its turn. During the turn, `plan` has the calls that are left."""
+    """A chunk fills until it is full or gets a permit. From then on, `plan` has the calls that are left."""
 
     kind: _Kind
     chunking: Chunking
-    turns: _Turns
+    permits: _Permits
     members: dict[HandlerRun, ChunkMember]
     timer: asyncio.TimerHandle = field(init=False)
     is_ready: bool = False
@@ -94,19 +97,19 @@ class Chunks:
 
     def __post_init__(self) -> None:
         self._filling: dict[_Kind, _Chunk] = {}
-        self._turns: dict[AnyJobDefinition, _Turns] = defaultdict(_Turns)
+        self._permits: dict[AnyJobDefinition, _Permits] = defaultdict(_Permits)
         self._long_jobs: list[LeaseKey] = []
         self._shrunk: dict[str, int] = {}
         self._is_stopping = self._is_closed = False
 
     def stop_filling(self) -> None:
-        """From now on, chunks wait only for their turns."""
+        """From now on, chunks wait only for their permits."""
         self._is_stopping = True
         for chunk in list(self._filling.values()):
             self._make_ready(chunk)
 
     def close(self) -> None:
-        """All jobs are about to be stopped, one by one. No call may use a turn that this frees."""
+        """All jobs are about to be stopped, one by one. No call may use a permit that this frees."""
         self._is_closed = True
 
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
@@ -155,7 +158,7 @@ class Chunks:
             self._make_ready(self._filling.pop(kind))  # middleware calls the handler twice at once
             chunk = None
         if chunk is None:
-            chunk = self._filling[kind] = _Chunk(kind, chunking, self._turns[run.definition], {run: member})
+            chunk = self._filling[kind] = _Chunk(kind, chunking, self._permits[run.definition], {run: member})
             self._wait(chunk, chunking.wait, partial(self._end_wait, since=run.context._now()))  # noqa: SLF001
         chunk.members[run], chunk.lacked_slots = member, len(self.runs) >= self.slots
         if len(chunk.members) >= size:
@@ -193,18 +196,18 @@ class Chunks:
         if not chunk.is_ready:
             chunk.is_ready = True
             chunk.timer.cancel()
-            chunk.turns.ready.append(chunk)
-            self._give_turns(chunk.turns, chunk.chunking.calls)
+            chunk.permits.ready.append(chunk)
+            self._give_permits(chunk.permits, chunk.chunking.calls)
             self._warn_of_small_chunks(chunk)
 
-    def _give_turns(self, turns: _Turns, calls: int | None) -> None:
-        while turns.ready and not turns.paused and len(turns.running) < (calls or inf):
-            chunk = turns.ready.popleft()
+    def _give_permits(self, permits: _Permits, calls: int | None) -> None:
+        while permits.ready and not permits.paused and len(permits.running) < (calls or inf):
+            chunk = permits.ready.popleft()
             if self._filling.get(chunk.kind) is chunk:
                 del self._filling[chunk.kind]
             if members := waiting(chunk.members.values()):
-                turns.running.add(chunk)
-                chunk.plan = turns.search.trials(members) if calls else iter([Trial(members)])
+                permits.running.add(chunk)
+                chunk.plan = permits.search.trials(members) if calls else iter([Trial(members)])
                 self._continue(chunk)
 
     def _continue(self, chunk: _Chunk, *first: Trial) -> None:
@@ -213,8 +216,8 @@ class Chunks:
         for trial in chain(first, chunk.plan):
             if not (members := waiting(trial.members)):
                 continue
-            if chunk.turns.paused:
-                chunk.turns.paused.append((chunk, Trial(members)))
+            if chunk.permits.paused:
+                chunk.permits.paused.append((chunk, Trial(members)))
             elif chunk.snoozes:
                 self._snooze(chunk, trial, chunk.snoozes.pop())
             elif trial.after_pause:
@@ -223,7 +226,7 @@ class Chunks:
             else:
                 self._start_call(chunk, members)
             return
-        self._end_turn(chunk)
+        self._release_permit(chunk)
 
     def _snooze(self, chunk: _Chunk, trial: Trial, call: ChunkCall) -> None:
         """Wait for the delay of `call`. If that holds the slots too long, the jobs end with its snooze."""
@@ -238,31 +241,31 @@ class Chunks:
                 # Once may be an outage. Then the size must shrink, or no search might ever get further.
                 is_again = member.run.grant.job_id in self._shrunk
                 self._shrink(member.run, size // PARTS if is_again else chunk.kind[1])
-        self._end_turn(chunk)
+        self._release_permit(chunk)
 
     def _pause(self, chunk: _Chunk, trial: Trial, micros: int) -> None:
         self._wait(chunk, micros / SECOND, self._resume)
-        chunk.turns.paused.append((chunk, trial))
+        chunk.permits.paused.append((chunk, trial))
 
     def _resume(self, chunk: _Chunk) -> None:
-        paused, chunk.turns.paused = chunk.turns.paused, []
+        paused, chunk.permits.paused = chunk.permits.paused, []
         for each, trial in reversed(paused):  # or the same chunk would get a scarce quota each time
             self._continue(each, trial)
-        self._give_turns(chunk.turns, chunk.chunking.calls)
+        self._give_permits(chunk.permits, chunk.chunking.calls)
 
-    def _end_turn(self, chunk: _Chunk) -> None:
+    def _release_permit(self, chunk: _Chunk) -> None:
         for member in waiting(chunk.members.values()):
             if member.call is None:
                 member.release()
-        chunk.turns.running.remove(chunk)
-        if chunk.turns.ready and not self._is_stopping:
-            self._refill(chunk.turns.ready[0])
-        self._give_turns(chunk.turns, chunk.chunking.calls)
+        chunk.permits.running.remove(chunk)
+        if chunk.permits.ready and not self._is_stopping:
+            self._refill(chunk.permits.ready[0])
+        self._give_permits(chunk.permits, chunk.chunking.calls)
 
     def _refill(self, chunk: _Chunk) -> None:
-        """Wait for the slots that a turn has just freed. Otherwise each small chunk would cause the next."""
+        """Wait for the slots that a chunk has just freed. Otherwise each small chunk would cause the next."""
         if chunk.lacked_slots and not chunk.has_refilled and self._filling.get(chunk.kind) is chunk:
-            chunk.turns.ready.remove(chunk)
+            chunk.permits.ready.remove(chunk)
             chunk.is_ready, chunk.has_refilled = False, True
             self._wait(chunk, chunk.chunking.wait, self._make_ready)
 
@@ -275,14 +278,15 @@ class Chunks:
         chunk.timer = variables.run(self.loop.call_later, seconds, then, chunk)
 
     def _warn_of_small_chunks(self, chunk: _Chunk) -> None:
-        turns, size = chunk.turns, min(chunk.chunking.size, self.slots)
-        are_small = len(turns.running) * size > 2 * self.slots  # on average, less than half full
-        if are_small and len(self.runs) >= self.slots and not (chunk.chunking.calls or turns.has_warned):
-            turns.has_warned = True
+        permits = chunk.permits
+        size = min(chunk.chunking.size, self.slots)
+        are_small = len(permits.running) * size > 2 * self.slots  # on average, less than half full
+        if are_small and len(self.runs) >= self.slots and not (chunk.chunking.calls or permits.has_warned):
+            permits.has_warned = True
             logger.warning(
                 "All slots are taken while %d small chunks of %s run at once. Set `calls` in @app.chunk, "
                 "such as calls=1, so that a chunk fills while it waits for its turn.",
-                len(turns.running),
+                len(permits.running),
                 chunk.kind[0].wire_name,
             )
 
@@ -293,8 +297,8 @@ class Chunks:
         if chunk.chunking.calls and definition.timeout:
             for run in runs:
                 self.set_timeout(run, definition.timeout)
-            # The waiting jobs have no timeout, so a call that hangs must not keep its turn forever.
-            self._set_timer(chunk, 2 * definition.timeout, self._end_turn)
+            # The waiting jobs have no timeout, so a call that hangs must not keep its permit forever.
+            self._set_timer(chunk, 2 * definition.timeout, self._release_permit)
         end = partial(self._end_call, chunk, call)
         try:
             if self.metrics is not None:
@@ -312,8 +316,9 @@ class Chunks:
 
     def _end_call(self, chunk: _Chunk, call: ChunkCall) -> None:
         chunk.timer.cancel()
-        has_turn, is_first = chunk in chunk.turns.running, call.members[0].failed_call is None
-        call.settle(may_repeat=has_turn and chunk.chunking.calls is not None)
+        has_permit = chunk in chunk.permits.running
+        is_first = call.members[0].failed_call is None
+        call.settle(may_repeat=has_permit and chunk.chunking.calls is not None)
         if call.error is not None and (left := waiting(call.members)):
             for member in left:
                 self.set_timeout(member.run, None)
@@ -327,15 +332,15 @@ class Chunks:
         if not call.snoozed_until:
             chunk.snoozed_micros = 0
         elif chunk.chunking.calls and (call.paused_queues or not is_first):
-            self._share_snooze(chunk.turns, call)
-        if has_turn:  # a snooze says nothing of the items, so its call is made again
+            self._share_snooze(chunk.permits, call)
+        if has_permit:  # a snooze says nothing of the items, so its call is made again
             self._continue(chunk, Trial(call.members if call.snoozed_until else []))
 
-    def _share_snooze(self, turns: _Turns, call: ChunkCall) -> None:
-        """All searches heed the delay, and the jobs of a paused queue do not wait for a turn."""
-        for chunk in turns.running:
+    def _share_snooze(self, permits: _Permits, call: ChunkCall) -> None:
+        """All searches heed the delay, and the jobs of a paused queue do not wait for a permit."""
+        for chunk in permits.running:
             chunk.snoozes.append(call)
-        for chunk in [*turns.ready, *self._filling.values()]:
+        for chunk in [*permits.ready, *self._filling.values()]:
             for member in waiting(chunk.members.values()):
-                if chunk.turns is turns and member.run.grant.queue in call.paused_queues:
+                if chunk.permits is permits and member.run.grant.queue in call.paused_queues:
                     self._leave(chunk, member, call.error)

@@ -242,7 +242,7 @@ class Runner:
             self._end(run, outcomes.returned(grant))
 
     def after_starts(self, callback: Callable[[], object]) -> None:
-        """Call back on the application's event loop, once the handlers started so far have had a turn."""
+        """Call back on the application's event loop, once the handlers started so far have begun to run."""
         self._calls.call_soon(lambda: self._loop.call_soon(callback))
 
     def stop(self, key: LeaseKey, reason: StopReason, *, unless_begun: bool = False) -> None:

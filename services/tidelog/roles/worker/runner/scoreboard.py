@@ -120,7 +120,7 @@ class Scoreboard(HandlerExecutor):
         return entry
 
     def begin(self, run: HandlerRun, *, is_waiting: bool = False) -> Callable[[], str]:
-        """Record that a handler is about to begin, or waits for a turn. Returns its `Began.on_hanging`."""
+        """Record that a handler is about to begin, or waits for a permit. Returns its `Began.on_hanging`."""
         entry = self._attempts[run.key] = self.add(run, None if is_waiting else time.monotonic())
         return partial(self._on_hanging, entry, run.redact)
 
