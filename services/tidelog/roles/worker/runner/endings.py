@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Any
+from typing import Any, cast
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ from tidelog.util.shell import suggest
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.commands import Failure, Outcome
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import from_seconds, later
+from tidelog_events.instants import Instant, from_seconds, later
 from tidelog_events.replies import Grant
 
 _SUSPECT_RETURNS = 120
@@ -234,24 +234,48 @@ class Forecast(Enum):
 
 def forecast(ctx: JobContext[Any], error: BaseException | None, rules: Retry) -> Forecast:
     """What follows if the handler raises `error` now, or returns (None). Middleware can still change it."""
-    grant, now, stop, lacks_key = ctx._grant, ctx._now(), ctx._stop_reason, ctx._missing_key  # noqa: SLF001
-    if stop is StopReason.LEASE_LOST and (max_expiries := grant.retry.max_expiries) is not UNSET:
-        return Forecast.FAILS if (grant.expired or 0) >= max_expiries else Forecast.IS_RETRIED
+    grant = ctx._grant  # noqa: SLF001
+    now = ctx._now()  # noqa: SLF001
+    stop = cast("StopReason | None", ctx._stop_reason)  # noqa: SLF001
+    lacks_key = ctx._missing_key is not None  # noqa: SLF001
+    if stop is StopReason.LEASE_LOST:
+        return _after_lost_lease(grant, now)
     if stop is None and is_group_stop(error):
         stop = StopReason.SHUT_DOWN
-    due: NextDue = BY_POLICY
-    if stop is not StopReason.LEASE_LOST:
-        if error is None and lacks_key is None:
-            return Forecast.SUCCEEDS
-        if stop is StopReason.CANCELLED:
-            return Forecast.FAILS  # workers start no further attempt
-        if error is None or lacks_key is not None:
-            return Forecast.IS_RETURNED
-        if wait_in(error) is not None:
-            if stop is not StopReason.TIMED_OUT:
-                return Forecast.IS_RETURNED
-        elif stop is None or not issubclass(type(error), asyncio.CancelledError | CancelJob):
-            due = verdict_on(error, grant, now, rules if stop is None else None).due
-        if stop is StopReason.SHUT_DOWN and due is BY_POLICY:
-            return Forecast.IS_RETURNED
+    if error is None and not lacks_key:
+        return Forecast.SUCCEEDS
+    if stop is StopReason.CANCELLED:
+        return Forecast.FAILS  # workers start no further attempt
+    if error is None or lacks_key:
+        return Forecast.IS_RETURNED
+    return _after_error(grant, now, error, stop, rules)
+
+
+def _after_lost_lease(grant: Grant, now: Instant) -> Forecast:
+    """The lease expires, whatever the handler does. That is a failure, unless `max_expiries` is set."""
+    max_expiries = grant.retry.max_expiries
+    if max_expiries is UNSET:
+        return _after_failure(grant, now, BY_POLICY)
+    return Forecast.FAILS if (grant.expired or 0) >= max_expiries else Forecast.IS_RETRIED
+
+
+def _after_error(
+    grant: Grant, now: Instant, error: BaseException, stop: StopReason | None, rules: Retry
+) -> Forecast:
+    """The handler raises. If it was asked to `stop`, the reason is its timeout or a shutdown."""
+    if wait_in(error) is not None:
+        return _after_failure(grant, now, BY_POLICY) if stop is StopReason.TIMED_OUT else Forecast.IS_RETURNED
+    if stop is None:
+        due = verdict_on(error, grant, now, rules).due
+    elif issubclass(type(error), asyncio.CancelledError | CancelJob):  # its answer to the interruption
+        due = BY_POLICY
+    else:  # the interruption may have caused the error, so only `GiveUp` and `TryAgain` count
+        due = verdict_on(error, grant, now, None).due
+    if stop is StopReason.SHUT_DOWN and due is BY_POLICY:
+        return Forecast.IS_RETURNED
+    return _after_failure(grant, now, due)
+
+
+def _after_failure(grant: Grant, now: Instant, due: NextDue) -> Forecast:
+    """The attempt fails, and asks for a retry at `due`."""
     return Forecast.FAILS if is_last(grant, now, due) else Forecast.IS_RETRIED
