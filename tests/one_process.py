@@ -54,16 +54,6 @@ def template_dsn(postgres_server):
         asyncio.run(drop_database(postgres_server, dsn))
 
 
-async def until(condition):
-    """Wait until a function, async or not, returns something true, and return that."""
-    async with asyncio.timeout(BOUND):
-        while True:
-            result = condition()
-            if result := await result if asyncio.iscoroutine(result) else result:
-                return result
-            await asyncio.sleep(0.01)
-
-
 class SharedStore(MemoryStore):
     """Adds what sources and sinks need of Kafka: topic ids, and offsets in transactions."""
 

@@ -15,6 +15,7 @@ from typing import Any, Self
 
 import orjson
 import psutil
+from tests.providers.waiting import wait_until
 from typer.testing import CliRunner, Result
 
 from tidelog.cli.commands import app
@@ -29,7 +30,6 @@ STOP_SECONDS = 30.0
 
 _POLL_SECONDS = 0.02
 """Asking again at once would take the CPU time of the processes that it waits for."""
-_LONGEST_POLL_SECONDS = 0.2
 
 SHOP = """\
 import asyncio
@@ -120,15 +120,6 @@ async def stuck(ctx: ObserverContext) -> None:
     time.sleep(1_000_000)  # on its event loop
 """
 """An application whose jobs succeed, fail, hang and read outputs of others."""
-
-
-def wait_until(condition: Callable[[], object], seconds: float = SECONDS) -> None:
-    """Repeat until the condition holds."""
-    began = time.monotonic()
-    while not condition():
-        waited = time.monotonic() - began
-        assert waited < seconds
-        time.sleep(min(_POLL_SECONDS + waited / 5, _LONGEST_POLL_SECONDS))
 
 
 def is_alive(pid: int) -> bool:

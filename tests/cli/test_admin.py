@@ -11,7 +11,8 @@ from pathlib import Path
 
 import orjson
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 from typer.testing import CliRunner
 
 from tidelog.admin.doctor.examine import NAMES

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 
 from tidelog.client.lists.list_access import ListAccess
 

@@ -8,9 +8,9 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from tests.cli.running import wait_until
 from tests.providers.postgres import packaged_postgres
 from tests.providers.postgres_pair import running_pair
+from tests.providers.waiting import wait_until
 
 from tidelog.admin.doctor import sessions
 

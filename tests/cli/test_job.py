@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 
 import orjson
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.cli.test_schedules import NEW_YEAR, put
+from tests.providers.waiting import wait_until
 
 from tidelog.client.building.schedule import Schedule
 

@@ -6,7 +6,8 @@ import asyncio
 import getpass
 
 import orjson
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Workflow
 from tidelog.settings import Settings

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
+from tests.providers.waiting import wait_until
 from tests.roles.observer.stage import START
 
 from tidelog.log.address import open_log

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.providers.postgres import create_database, drop_database
+from tests.providers.waiting import wait_until
 
 
 @pytest.fixture

@@ -7,7 +7,8 @@ import signal
 import stat
 
 import pytest
-from tests.cli.running import Installation, begin, is_alive, wait_until
+from tests.cli.running import Installation, begin, is_alive
+from tests.providers.waiting import wait_until
 
 from tidelog.roles.engine.store import Store
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.projections.story import Story, batch_of
 from tests.projections.tables import Rows, Tables
+from tests.providers.waiting import wait_until
 
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client

@@ -3,7 +3,8 @@
 import sys
 
 import orjson
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 
 SOURCE = """\
 import os

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 from tests.log.memory import MemoryLog, MemoryStore
+from tests.providers import waiting
 
 from tidelog.core.decide import decide
 from tidelog.core.decision import OutgoingReply
@@ -198,7 +199,5 @@ class ProbedLog(MemoryLog):
 
 
 async def until(condition: Callable[[], bool], timeout: float = 5.0) -> None:
-    """Wait for a condition."""
-    async with asyncio.timeout(timeout):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0)
+    """With the log and the engine in memory, the limit is short and a test can act at once."""
+    await waiting.until(condition, timeout, pause=0)

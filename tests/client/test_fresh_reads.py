@@ -11,8 +11,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import asyncpg
 import pytest
-from tests.one_process import OnRealLog, until
+from tests.at_work import BOUND
+from tests.one_process import OnRealLog
 from tests.providers.roles import reader_of
+from tests.providers.waiting import until
 
 from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Settings
 from tidelog.client import freshness
@@ -93,12 +95,12 @@ async def until_held_back(site, job_id, state):
         query = "SELECT FROM pg_locks JOIN pg_database d ON d.oid = database WHERE objid = $1"
         return len(await site.sql(f"{query} AND datname = current_database()", HOLDING_LOCK))
 
-    await until(is_shown)
-    await until(is_holding)
+    await until(is_shown, BOUND)
+    await until(is_holding, BOUND)
 
 
 async def first(seen):
-    await until(lambda: seen)
+    await until(lambda: seen, BOUND)
     return seen.pop()
 
 
@@ -305,10 +307,10 @@ async def test_the_handlers_of_a_claim_and_the_events_of_a_read_share_a_catch_up
         await site.client.enqueue_many([read.job() for _ in range(40)])
         async with site.projector(HOUR):
             async with site.worker(concurrency=40):
-                await until(lambda: len(seen) == 40)
+                await until(lambda: len(seen) == 40, BOUND)
             assert {job.state for job in seen} == {"Leased"}
             async with site.observer("read"):
-                await until(lambda: len(seen) == 80)
+                await until(lambda: len(seen) == 80, BOUND)
         assert 2 <= len(lookups) < 10
 
 

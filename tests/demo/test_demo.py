@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient
-from tests.cli.running import Process, wait_until
+from tests.cli.running import Process
+from tests.providers.waiting import wait_until
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app

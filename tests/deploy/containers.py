@@ -14,7 +14,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -29,6 +28,7 @@ from tests.cli.running import Installation
 from tests.packaging.tools import ROOT
 from tests.providers.ports import free_ports
 from tests.providers.programs import docker_compose, program
+from tests.providers.waiting import wait_until
 
 DEPLOY = ROOT / "deploy"
 KAFKA = (ROOT / "docker-compose.yml",)
@@ -45,15 +45,6 @@ _AS_USER = (
 )
 _PORTS = ("9464", "8377", "6066")
 _TMP = "/tmp"  # noqa: S108  in a container
-
-
-def until(condition):
-    """Repeat until the result is true, and return it."""
-    deadline = time.monotonic() + SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"The result was still {result!r} after {SECONDS:g} s."
-        time.sleep(0.2)
-    return result
 
 
 def _output(*command, **variables: str) -> str:
@@ -233,7 +224,7 @@ class Host(ExitStack):
 
     def wait_until_healthy(self) -> None:
         for running in self.running:
-            until(lambda running=running: self.is_healthy(running))
+            wait_until(lambda running=running: self.is_healthy(running), SECONDS)
 
     def up(self, containers: dict[str, Container]) -> None:
         """Do what `docker compose up --wait` does."""
@@ -260,10 +251,11 @@ class Host(ExitStack):
         return httpx.get(url, headers=headers, timeout=SECONDS, trust_env=False).raise_for_status().json()
 
     def ended(self, job_id: str):
-        until(
+        wait_until(
             lambda: self.query(
                 "SELECT 1 FROM tidelog.jobs WHERE job_id = $1 AND terminal_at IS NOT NULL", job_id
-            )
+            ),
+            SECONDS,
         )
         return self.installation.job(job_id)
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from tests.deploy.containers import KAFKA, POSTGRES_ONLY, RELEASED, Host, from_compose, moving, until
+from tests.deploy.containers import KAFKA, POSTGRES_ONLY, RELEASED, SECONDS, Host, from_compose, moving
+from tests.providers.waiting import wait_until
 from tests.releases.checkout import install
 from tests.releases.stored import Release
 
@@ -47,7 +48,7 @@ def test_up_continues_with_the_data_of_a_release(host: Host, version, old_files,
     host.run(old["init"])
     roles = [host.start(old[name]) for name in ("engine", "engine", "projector", "worker")]
     enqueue(old, "done")
-    until(lambda: succeeded() == {"billing/done"})
+    wait_until(lambda: succeeded() == {"billing/done"}, SECONDS)
     host.run(old["tidelog"], "pause", "billing")
     enqueue(old, "waiting")
 
@@ -71,7 +72,7 @@ def test_up_continues_with_the_data_of_a_release(host: Host, version, old_files,
     host.up(new)
     host.run(new["tidelog"], "resume", "billing")
     expected = {f"billing/{key}" for key in ("done", "waiting", "after-first-up", "after-second-up")}
-    until(lambda: succeeded() == expected)
+    wait_until(lambda: succeeded() == expected, SECONDS)
     host.run(new["tidelog"], "doctor")
     host.down()
     host.run(new["tidelog"], "rebuild")

@@ -9,10 +9,11 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import pytest
-from tests.deploy.containers import SECONDS, Host, until
+from tests.deploy.containers import SECONDS, Host
 from tests.deploy.engines import TMP, Buildah, Docker
 from tests.packaging.tools import ROOT
 from tests.providers.programs import has_docker
+from tests.providers.waiting import wait_until
 
 MANUAL = (ROOT / "docs/deploying.md").read_text(encoding="utf-8")
 
@@ -61,7 +62,7 @@ def test_a_job_runs_through_both_images(engine, start, host: Host, user) -> None
         assert [role.poll() for role in roles] == [None] * len(roles)
         return host.query("SELECT state, attempt FROM tidelog.jobs WHERE terminal_at IS NOT NULL")
 
-    assert until(ended) == [("Succeeded", 1)]
+    assert wait_until(ended, SECONDS) == [("Succeeded", 1)]
     for role in roles:
         engine.send(role, signal.SIGTERM)
         assert role.wait(SECONDS) == 0
@@ -73,6 +74,6 @@ def test_sigterm_ends_a_container_while_python_starts(engine, start, tmp_path) -
     (tmp_path / "sitecustomize.py").write_text(code, encoding="utf-8")
     command = engine.command("tidelog:local", None, {"PYTHONPATH": f"{TMP}/slow"}, {tmp_path: f"{TMP}/slow"})
     container = start(command, "engine")
-    until((tmp_path / "began").exists)
+    wait_until((tmp_path / "began").exists, SECONDS)
     engine.send(container, signal.SIGTERM)
     assert container.wait(30) == 128 + signal.SIGTERM

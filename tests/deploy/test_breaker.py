@@ -11,8 +11,9 @@ from itertools import count
 
 import msgspec.structs
 import pytest
-from tests.deploy.containers import KAFKA, Host, from_compose, until
+from tests.deploy.containers import KAFKA, SECONDS, Host, from_compose
 from tests.events.samples import LIFE
+from tests.providers.waiting import wait_until
 
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
@@ -68,14 +69,16 @@ def test_only_new_failures_of_most_attempts_pause_a_running_queue(host: Host) ->
     host.run(services["init"])
     host.start(replace(services["engine"], replicas=1))
     host.start_roles(breaker)
-    until(lambda: host.installation.run("resume", "any").exit_code == 0)  # the engine has read the topic
+    wait_until(
+        lambda: host.installation.run("resume", "any").exit_code == 0, SECONDS
+    )  # the engine has read the topic
 
     def feed(*events) -> list[tuple[str, str]]:
         """Returns the pauses, once the breaker has handled these events."""
         marker = f"marker-{next(SEQUENCES)}"
         host.wait_until_healthy()
         asyncio.run(exchange(host, [*events, *attempts(marker, 0, 1)]))
-        until(lambda: rates(host)[marker, "work", "of"])
+        wait_until(lambda: rates(host)[marker, "work", "of"], SECONDS)
         return asyncio.run(exchange(host, []))
 
     assert feed() == []

@@ -8,8 +8,18 @@ import shlex
 import tomllib
 
 import pytest
-from tests.deploy.containers import DEPLOY, KAFKA, POSTGRES_ONLY, RELEASED, Host, compose, from_compose, until
+from tests.deploy.containers import (
+    DEPLOY,
+    KAFKA,
+    POSTGRES_ONLY,
+    RELEASED,
+    SECONDS,
+    Host,
+    compose,
+    from_compose,
+)
 from tests.packaging.tools import BUILD_FILES, ROOT, run
+from tests.providers.waiting import wait_until
 
 from tidelog.roles.worker.settings import WorkerSettings
 
@@ -141,18 +151,18 @@ def test_the_services_run_the_example(host: Host, files) -> None:
 
     payment = host.run(tool, *documented("enqueue charge-card")).strip()
     unpaid = [(payment, "43", "ConnectionError: the bank does not respond")]
-    until(lambda: host.query("SELECT 1 FROM pg_tables WHERE tablename = 'unpaid_orders'"))
-    until(lambda: host.query("SELECT * FROM unpaid_orders") == unpaid)
+    wait_until(lambda: host.query("SELECT 1 FROM pg_tables WHERE tablename = 'unpaid_orders'"), SECONDS)
+    wait_until(lambda: host.query("SELECT * FROM unpaid_orders") == unpaid, SECONDS)
     if "breaker" in services:
         # A slow machine may have spread the ten attempts over too long a time.
         for _ in range(10):
             host.installation.run(*documented("enqueue charge-card"))
-        ((actor, seconds),) = until(lambda: host.query(PAUSES))
+        ((actor, seconds),) = wait_until(lambda: host.query(PAUSES), SECONDS)
         assert (actor.startswith("breaker: "), seconds) == (True, 60)
     else:
         assert host.installation.run("pause", "payments").exit_code == 0
     host.run(tool, "requeue", payment)
-    until(lambda: not host.query("SELECT * FROM unpaid_orders WHERE job_id = $1", payment))
+    wait_until(lambda: not host.query("SELECT * FROM unpaid_orders WHERE job_id = $1", payment), SECONDS)
     host.down()
 
 

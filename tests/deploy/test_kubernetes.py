@@ -7,10 +7,11 @@ import re
 from dataclasses import replace
 
 import pytest
-from tests.deploy.containers import DEPLOY, Container, Host, kustomize, until
+from tests.deploy.containers import DEPLOY, SECONDS, Container, Host, kustomize
 from tests.packaging.tools import run
 from tests.providers import packages
 from tests.providers.ports import free_ports
+from tests.providers.waiting import wait_until
 
 from tidelog.roles.worker.settings import WorkerSettings
 
@@ -148,7 +149,7 @@ def test_the_pods_wait_for_the_init_job_and_then_run_the_example(host: Host) -> 
     for running in host.running:
         alive = [probe for probe in running.container.probes if probe.endswith("/healthz")]
         only_alive = replace(running, container=replace(running.container, probes=alive))
-        until(lambda only_alive=only_alive: host.is_healthy(only_alive))
+        wait_until(lambda only_alive=only_alive: host.is_healthy(only_alive), SECONDS)
         assert not host.is_healthy(running)
     host.run(containers["init"])
     host.wait_until_healthy()

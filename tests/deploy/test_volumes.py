@@ -8,8 +8,9 @@ from dataclasses import replace
 
 import pytest
 from confluent_kafka.admin import AdminClient
-from tests.deploy.containers import KAFKA, POSTGRES_ONLY, Host, from_compose, moving, until
+from tests.deploy.containers import KAFKA, POSTGRES_ONLY, SECONDS, Host, from_compose, moving
 from tests.providers.kafka import running_own_kafka
+from tests.providers.waiting import wait_until
 from tests.releases.stored import KEEP_EVERYTHING, Release
 from tests.releases.test_installations import assert_reads_as_stored
 
@@ -94,14 +95,19 @@ def test_a_stored_log_moves_whole(host_with_own_broker: Host, version, kills) ->
     host.run(init if kills else moving(init))
     assert "all topics exist" in host.run(init)  # the second `up`
     # A killed move stays a member of the observers' groups until its session ends.
-    until(lambda: not any(each["processes"] for each in host.installation.json("observers")["observers"]))
+    wait_until(
+        lambda: not any(each["processes"] for each in host.installation.json("observers")["observers"]),
+        SECONDS,
+    )
     assert_reads_as_stored(host.installation, stored)
 
     host.up({name: services[name] for name in ("init", "engine", "projector")})
     # Commands that no engine had read have moved too, and SQL now enqueues through the outbox.
     ((from_sql,),) = host.query("SELECT tidelog.enqueue('echo', '{}', queue => 'orders')")
     expected = {from_sql, *stored["undecided"], *stored["jobs"]}
-    until(lambda: expected <= {job_id for (job_id,) in host.query("SELECT job_id FROM tidelog.jobs")})
+    wait_until(
+        lambda: expected <= {job_id for (job_id,) in host.query("SELECT job_id FROM tidelog.jobs")}, SECONDS
+    )
     host.down()
     host.run(services["tidelog"], "rebuild")  # now the tables show only what Kafka has
     for job_id, job in stored["jobs"].items():
@@ -148,12 +154,12 @@ def test_no_empty_log_replaces_a_lost_volume_of_kafka(host: Host, step: str) -> 
     host.start(replace(variant["engine"], replicas=1))
     host.start(variant["projector"])
     host.installation.enqueue("send-invoice", "billing/waiting", {"order_id": "1"})
-    until(lambda: host.query("SELECT 1 FROM tidelog.jobs"))
+    wait_until(lambda: host.query("SELECT 1 FROM tidelog.jobs"), SECONDS)
     kill_after(host, moving(init), step)
 
     admin = AdminClient({"bootstrap.servers": host.kafka.removeprefix("kafka://")})
     prefix = host.settings["TIDELOG_PREFIX"]
     admin.delete_topics([name for name in admin.list_topics(timeout=30).topics if name.startswith(prefix)])
-    until(lambda: not topics_on_kafka(host))
+    wait_until(lambda: not topics_on_kafka(host), SECONDS)
     assert "the data of the brokers" in refusal(host, init)
     assert not topics_on_kafka(host)

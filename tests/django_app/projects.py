@@ -14,9 +14,10 @@ from textwrap import dedent
 
 import httpx
 from psycopg.conninfo import conninfo_to_dict
-from tests.cli.running import SECONDS, Process, wait_until
+from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, blocks_of
 from tests.docs.page import assert_shown
+from tests.providers.waiting import wait_until
 
 PAGE = ROOT / "docs" / "how-to" / "django.md"
 PYTHON = os.environ.get("TIDELOG_TEST_DJANGO_PYTHON", sys.executable)

@@ -5,10 +5,10 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 import pytest
-from tests.cli.running import wait_until
 from tests.django_app.projects import PYTHON, Project, database, follow_page
 from tests.packaging.tools import ROOT, build
 from tests.providers.postgres import create_database, drop_database, server_folder
+from tests.providers.waiting import wait_until
 
 
 @pytest.mark.parametrize("source", ["wheel", "git"])

@@ -6,9 +6,9 @@ import signal
 
 import httpx
 import pytest
-from tests.cli.running import wait_until
 from tests.django_app.projects import PAGE, Project, database, follow_page
 from tests.providers.postgres import create_database, drop_database
+from tests.providers.waiting import wait_until
 
 
 def test_the_page_on_postgres(postgres_dsn, tmp_path):

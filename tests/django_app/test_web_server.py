@@ -10,10 +10,11 @@ from contextlib import suppress
 
 import httpx
 import pytest
-from tests.cli.running import SECONDS, wait_until
+from tests.cli.running import SECONDS
 from tests.django_app.projects import PAGE, Project, database, save_block
 from tests.docs.blocks import blocks_of
 from tests.providers.postgres_pair import running_server
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Settings
 

@@ -29,11 +29,12 @@ import orjson
 import pytest
 import sentry_sdk
 from jsonschema import Draft202012Validator, FormatChecker
-from tests.cli.running import SECONDS, Process, wait_until
+from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, Block
 from tests.docs.command_line import CHECKS, command_lines, environment_of, words_of
 from tests.integration.console import PRODUCER, java_command
 from tests.providers.programs import program
+from tests.providers.waiting import wait_until
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app

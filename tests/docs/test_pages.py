@@ -10,12 +10,12 @@ from uuid import uuid4
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from tests.cli.running import wait_until
 from tests.django_app.projects import PAGE as DJANGO_PAGE
 from tests.docs.blocks import GENERATED, PAGES, ROOT, Block, blocks_of
 from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
+from tests.providers.waiting import wait_until
 
 from tidelog import App
 

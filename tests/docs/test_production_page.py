@@ -7,9 +7,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.cli.running import wait_until
 from tests.docs.blocks import ROOT, blocks_of
 from tests.docs.page import Page
+from tests.providers.waiting import wait_until
 
 from tidelog import Settings
 from tidelog.editions import EDITIONS

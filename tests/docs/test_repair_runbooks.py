@@ -7,8 +7,9 @@ import shlex
 from contextlib import closing
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.docs.blocks import ROOT
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Retry, Settings
 

@@ -7,9 +7,9 @@ from collections import Counter
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from tests.cli.running import wait_until
 from tests.docs.blocks import ROOT, blocks_of
 from tests.docs.page import Page
+from tests.providers.waiting import wait_until
 
 from tidelog import App, NewJob
 from tidelog.log.address import open_log

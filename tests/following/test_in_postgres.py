@@ -8,11 +8,13 @@ from uuid import uuid4
 
 import asyncpg
 import pytest
+from tests.at_work import BOUND
 from tests.following.generated import declare
 from tests.following.readers import Reader
-from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
+from tests.one_process import OneProcess, template_dsn  # noqa: F401
 from tests.postgres.test_attachments import role  # noqa: F401
 from tests.providers.proxy import Link, Proxy
+from tests.providers.waiting import until
 
 from tidelog import App, Client, JobContext, JobPurged, Snooze, StrictContext, WaitTimeout
 from tidelog.admin.doctor.findings import CheckContext
@@ -188,7 +190,7 @@ async def test_a_job_succeeds_without_the_right_to_write_and_everybody_is_told(r
         assert (reader.status.state, reader.status.dropped) == ("Succeeded", True)
         assert "permission denied for table job_values" in caplog.text
         assert f"{refused}, are missing, because Postgres has refused them Grant" in await warnings(site)
-        await until(lambda: site.sql("SELECT FROM tidelog.jobs WHERE wait IS NOT NULL"))
+        await until(lambda: site.sql("SELECT FROM tidelog.jobs WHERE wait IS NOT NULL"), BOUND)
 
         await site.sql(f"GRANT SELECT, INSERT ON tidelog.job_values TO {role}")
         await site.sql(f"GRANT SELECT (job_id, state, sequence) ON tidelog.jobs TO {role}")
@@ -218,7 +220,7 @@ async def test_a_silent_postgres_does_not_make_a_job_time_out(site, monkeypatch,
             job_id = await site.client.enqueue(talk.job())
             if is_long:
                 await site.client.wait(job_id)
-            await until(lambda: site.sql("SELECT FROM tidelog.job_steps WHERE name = 'second'"))
+            await until(lambda: site.sql("SELECT FROM tidelog.job_steps WHERE name = 'second'"), BOUND)
             link.restore()
             reader = await Reader().follow(site.client, job_id)
     assert (reader.status.state, reader.status.attempt, reader.status.dropped) == ("Succeeded", 1, is_long)
@@ -399,10 +401,10 @@ async def test_a_follower_wakes_the_projector_for_the_end_of_its_job(postgres_ds
         async with site.projector():
             job = await site.client.get(await site.client.enqueue(talk.job()))
         async with site.worker():
-            await until(lambda: site.sql("SELECT FROM tidelog.job_values WHERE part = 6"))
+            await until(lambda: site.sql("SELECT FROM tidelog.job_values WHERE part = 6"), BOUND)
         async with site.projection.postgres.session() as connection:
             await connection.add_listener("tidelog_projectors", listener := lambda *_: woken.set())
             async with site.app.client() as client:
                 await anext(client.follow(job.job_id))
-            await until(woken.is_set)
+            await until(woken.is_set, BOUND)
             await connection.remove_listener("tidelog_projectors", listener)

@@ -5,9 +5,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
 
 import pytest
+from tests.at_work import BOUND
 from tests.following.generated import declare
 from tests.following.readers import Reader
-from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
+from tests.one_process import OneProcess, template_dsn  # noqa: F401
+from tests.providers.waiting import until
 
 from tidelog import InvalidCursor, JobContext, Snooze, StrictContext
 
@@ -51,7 +53,9 @@ async def say(site, words, *spoken):
     """Let each word get a row of its own."""
     for word in spoken:
         words.put_nowait(word)
-        await until(lambda word=word: site.sql("SELECT FROM tidelog.job_values WHERE value = $1", row(word)))
+        await until(
+            lambda word=word: site.sql("SELECT FROM tidelog.job_values WHERE value = $1", row(word)), BOUND
+        )
 
 
 async def lose(site, *lost):
@@ -149,7 +153,9 @@ async def test_a_cursor_that_was_saved_before_its_values_sets_dropped(site, idle
     job_id = await site.client.enqueue(import_rows.job())
     if idle_attempts:
         async with site.worker():
-            await until(lambda: site.sql("SELECT FROM tidelog.jobs WHERE attempt = 1 AND state <> 'Leased'"))
+            await until(
+                lambda: site.sql("SELECT FROM tidelog.jobs WHERE attempt = 1 AND state <> 'Leased'"), BOUND
+            )
         await site.client.reschedule(job_id, delay=0)
     async with blocked_values(site), site.worker(grace_seconds=0):
         await is_halfway.wait()
@@ -172,7 +178,7 @@ async def test_a_worker_that_stops_does_not_give_finished_work_back_for_its_valu
     answer = site.app.job("answer", emits=str)(pay_in_step if is_strict else pay)
     async with blocked_values(site), site.worker(grace_seconds=grace):
         job_id = await site.client.enqueue(answer.job())
-        await until(lambda: runs)
+        await until(lambda: runs, BOUND)
     async with site.worker():
         reader = await Reader().follow(site.client, job_id)
     assert (runs, reader.status.state, reader.status.dropped) == ([1], "Succeeded", True)

@@ -4,9 +4,11 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from tests.at_work import BOUND
 from tests.following.readers import Reader
-from tests.one_process import OneProcess, OnRealLog, until
+from tests.one_process import OneProcess, OnRealLog
 from tests.providers.postgres_pair import running_pair
+from tests.providers.waiting import until
 
 from tidelog import App, Emitted, GiveUp, JobContext
 from tidelog.client import freshness
@@ -73,7 +75,7 @@ async def test_no_reader_ends_with_a_state_that_another_process_has_replaced(
 
         async with App(site.settings).client() as second, wake_ups(site) as heard:
             readers = asyncio.gather(*(read(second, each) for each in ids))
-            await until(lambda: len(heard) > 2 or readers.done())
+            await until(lambda: len(heard) > 2 or readers.done(), BOUND)
             async with site.projector(), site.worker():
                 assert await readers == ["fails a", "new", "new"]
                 # The projector also passes the marker that ends the last transaction.
@@ -147,13 +149,15 @@ async def test_a_cursor_that_is_ahead_of_a_replica_waits_for_it():
             on_replica = App(site.settings.model_copy(update={"postgres": pair.standby.dsn}))
             job_id, reader = await site.client.enqueue(talk.job()), Reader()
             await site.client.get(job_id)
-            await until(lambda: pair.standby.sql("SELECT 1 FROM pg_tables WHERE tablename = 'job_values'"))
+            await until(
+                lambda: pair.standby.sql("SELECT 1 FROM pg_tables WHERE tablename = 'job_values'"), BOUND
+            )
             async with site.worker(), on_replica.client() as second:
                 words.put_nowait("one")
                 await follow_until(reader, second, "one")
                 pair.standby.sql("SELECT pg_wal_replay_pause()")
                 await until(
-                    lambda: pair.standby.sql("SELECT pg_get_wal_replay_pause_state()") == [("paused",)]
+                    lambda: pair.standby.sql("SELECT pg_get_wal_replay_pause_state()") == [("paused",)], BOUND
                 )
                 words.put_nowait("two")
                 await follow_until(reader, site.client, "two")

@@ -8,11 +8,12 @@ from uuid import uuid4
 import httpx
 import pytest
 from playwright.sync_api import Browser, expect, sync_playwright
-from tests.cli.running import Installation, Process, wait_until
+from tests.at_work import BOUND
+from tests.cli.running import Installation, Process
 from tests.docs.blocks import ROOT, blocks_of
 from tests.following.readers import Reader
-from tests.one_process import until
 from tests.providers.nginx import running_nginx
+from tests.providers.waiting import until, wait_until
 
 from tidelog import App, Emitted, Retry, Settings
 
@@ -87,11 +88,11 @@ async def test_nothing_of_a_frozen_worker_stays(installed):
             return {readers[each][0].shown.get("count", [None])[0] for each in ids}
 
         with cli.start("worker", "support:app", "--lease-seconds", "5") as frozen:
-            await until(lambda: None not in first_words(readers))
+            await until(lambda: None not in first_words(readers), BOUND)
             frozen.signal(signal.SIGSTOP)
             stale = first_words(readers) | {None}
             with cli.start("worker", "support:app"):
-                await until(lambda: first_words(retried).isdisjoint(stale))
+                await until(lambda: first_words(retried).isdisjoint(stale), BOUND)
                 assert (await client.wait(dead)).state == "DeadLettered"
                 frozen.signal(signal.SIGCONT)
                 await asyncio.to_thread(frozen.stop)

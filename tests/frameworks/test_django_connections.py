@@ -6,7 +6,8 @@ import sys
 
 import psycopg
 import pytest
-from tests.cli.running import SECONDS, wait_until
+from tests.cli.running import SECONDS
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Settings
 

@@ -9,7 +9,8 @@ from contextlib import contextmanager
 
 import httpx
 import pytest
-from tests.cli.running import SECONDS, wait_until
+from tests.cli.running import SECONDS
+from tests.providers.waiting import wait_until
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import AIOKafkaAdminClient, RecordsToDelete
 from tests.at_work import BOUND, at_work
 from tests.cli.running import Installation
-from tests.inspection.test_replaced_topics import Operated, until
+from tests.inspection.test_replaced_topics import Operated, until_answer
 from tests.providers.kafka_broker import JavaBroker
 
 from tidelog.admin.doctor.findings import CheckContext, Health
@@ -157,7 +157,7 @@ async def test_no_command_is_skipped_or_repeated(
                 sizes.update(sizes_of(tmp_path, site.topics.commands))
             await site.enqueue("kept", 3)
             await site.has_once(early=name == "state", kept=3)
-            await until(site.is_settled, bool)
+            await until_answer(site.is_settled, bool)
             sizes.update(sizes_of(tmp_path, f"{name}.{CUT[name]}"))
             await site.enqueue("cut", 4)
             await site.has_once(early=name == "state", kept=3, cut=4)

@@ -19,7 +19,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
 from aiokafka.protocol.fetch import FetchRequest
 from tests.at_work import BOUND, at_work
 from tests.log.conformance.cluster import KafkaCluster
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 from tests.roles.observer.stage import HASTY, Seen, Stage
 
 from tidelog.admin.doctor.engines import engine_progress
@@ -46,10 +46,11 @@ LONG = pytest.mark.long
 T = TypeVar("T")
 
 
-async def until(ask: Callable[[], Awaitable[T]], holds: Callable[[T], object]) -> None:
-    async with asyncio.timeout(BOUND):
-        while not holds(await ask()):  # noqa: ASYNC110  brokers send no notification
-            await asyncio.sleep(0.02)
+async def until_answer(ask: Callable[[], Awaitable[T]], holds: Callable[[T], object]) -> None:
+    async def has_answer() -> object:
+        return holds(await ask())
+
+    await until(has_answer, BOUND)
 
 
 @dataclass
@@ -65,7 +66,7 @@ class Operated:
     async def engine(self) -> AsyncIterator[asyncio.Task[None]]:
         engine = Engine(self.log, self.topics, store=self.store)
         async with at_work(engine) as task:
-            await eventually(lambda: engine.serving or task.done())
+            await until(lambda: engine.serving or task.done())
             yield task
 
     async def refusal(self) -> str:
@@ -93,16 +94,18 @@ class Operated:
 
     async def wait_for(self, job_ids: set[str]) -> None:
         keys = {job_id.encode() for job_id in job_ids}
-        await until(lambda: self.records(self.topics.transitions), lambda got: keys <= {r.key for r in got})
+        await until_answer(
+            lambda: self.records(self.topics.transitions), lambda got: keys <= {r.key for r in got}
+        )
 
     async def recreate(self, topic: str, partitions: int = 1) -> None:
         await self.admin.delete_topics([topic])
-        await until(lambda: self.log.topic_ids([topic]), lambda ids: not ids)
+        await until_answer(lambda: self.log.topic_ids([topic]), lambda ids: not ids)
         await self.log.create_topics([spec for spec in self.topics.specs(partitions) if spec.name == topic])
 
     async def add_partitions(self, total: int) -> None:
         await self.admin.create_partitions({name: NewPartitions(total) for name in self.topics.partitioned})
-        await until(
+        await until_answer(
             lambda: self.log.describe_topics(self.topics.partitioned),
             lambda found: {topic.partitions for topic in found.values()} == {total},
         )
@@ -199,14 +202,14 @@ async def test_engines_refuse_a_deleted_state_and_a_copy_of_it(operated: Operate
 async def test_doctor_reports_partitions_of_replies_that_the_engines_do_not_know(operated: Operated) -> None:
     context, replies = CheckContext(operated.log, operated.topics, partitions=1), operated.topics.replies
     await operated.admin.create_partitions({replies: NewPartitions(4)})
-    await until(
+    await until_answer(
         lambda: operated.log.describe_topics([replies]),
         lambda found: found[replies].partitions == 4 and not found[replies].replicas.leaderless,
     )
     (finding,) = await check_topics(context)
     assert (finding.health, replies in finding.message) == (Health.ERROR, True)
     async with operated.engine():
-        await until(lambda: check_topics(context), lambda findings: findings[0].health is Health.OK)
+        await until_answer(lambda: check_topics(context), lambda findings: findings[0].health is Health.OK)
 
 
 async def test_a_running_engine_notices_that_replies_was_resized(operated: Operated, caplog) -> None:
@@ -221,9 +224,9 @@ async def test_a_running_engine_notices_that_replies_was_resized(operated: Opera
 
     async with operated.engine():
         await operated.admin.delete_topics([replies])
-        await until(lambda: log.topic_ids([replies]), lambda ids: not ids)
+        await until_answer(lambda: log.topic_ids([replies]), lambda ids: not ids)
         await log.create_topics(operated.topics.specs(1, 4))
-        await until(ask, lambda keys: client.encode() in keys)
+        await until_answer(ask, lambda keys: client.encode() in keys)
     assert f"{replies} has 4 partitions, but had 1" in caplog.text
 
 
@@ -271,7 +274,7 @@ async def test_a_read_between_two_checks_is_checked_soon_although_no_record_foll
     watch = TopicWatch(log, await log.topic_ids([topic]))
     await watch.check()
     await operated.recreate(topic)
-    await until(lambda: log.topic_ids([topic]), bool)
+    await until_answer(lambda: log.topic_ids([topic]), bool)
     await watch.check()
     watch_clock.now += 1
     with pytest.raises(TopicReplaced):
@@ -303,13 +306,13 @@ async def test_a_running_projector_stops_at_a_new_topic(
         projector = Projector(log, topics, projection)
         with pytest.raises((AnotherLog, PositionNotInLog), match="tidelog rebuild"):  # noqa: PT012
             async with at_work(projector) as task:
-                await eventually(lambda: projector.counters.records == len(events))
+                await until(lambda: projector.counters.records == len(events))
                 async with between_fetches if is_sudden else nullcontext():
                     await operated.recreate(topics.transitions)
                     await operated.append(
                         [NewRecord(topics.transitions, 0, b"mail", orjson.dumps(e)) for e in others]
                     )
-                await eventually(lambda: task.done() or projector.counters.records > len(events))
+                await until(lambda: task.done() or projector.counters.records > len(events))
         assert projector.counters.records == len(events)
 
 
@@ -326,7 +329,7 @@ async def test_a_projector_continues_on_a_new_topic_with_the_projected_records_a
         await operated.append(records)
         projector = Projector(log, operated.topics, projection)
         async with at_work(projector) as task:
-            await eventually(lambda: task.done() or list(projector.next_offsets.values()) == [len(records)])
+            await until(lambda: task.done() or list(projector.next_offsets.values()) == [len(records)])
         return projector.counters.records
 
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
@@ -339,7 +342,7 @@ async def test_a_running_engine_stops_when_partitions_are_added(operated: Operat
     with pytest.raises(ForeignState, match="created with 1"):  # noqa: PT012  it is raised at the end
         async with operated.engine() as task:
             await operated.add_partitions(3)
-            await eventually(task.done)
+            await until(task.done)
 
 
 @pytest.mark.parametrize("is_running", [False, pytest.param(True, marks=LONG)])
@@ -355,22 +358,22 @@ async def test_an_observer_stops_at_a_new_topic_until_it_is_told_where_to_start(
 
     await stage.partitions[0].enqueued(3)
     async with stage.observing(seen.handler(), settings=HASTY) as observer:
-        await eventually(lambda: len(seen.keys()) == 3)
+        await until(lambda: len(seen.keys()) == 3)
         (group,) = await log.groups(topics.observer_groups)
         name = group.name.removeprefix(topics.observer_groups)
-        await until(lambda: followed_topic(log, topics, name), all)
+        await until_answer(lambda: followed_topic(log, topics, name), all)
         if is_running:
             await replace_events()
-            await eventually(lambda: observer.stopped)
+            await until(lambda: observer.stopped)
     if not is_running:
         await replace_events()
     async with stage.observing(seen.handler(), settings=HASTY) as observer:
-        await eventually(lambda: len(observer.stopped) == len(stage.partitions))
+        await until(lambda: len(observer.stopped) == len(stage.partitions))
         assert "was deleted and created again" in str(observer.stopped[0])
         assert f"observers seek {name} beginning" in str(observer.stopped[0])
     await reset_offsets(log, topics, name, "beginning")
     async with stage.observing(seen.handler(), settings=HASTY):
-        await eventually(lambda: len(set(seen.keys())) == 13)
+        await until(lambda: len(set(seen.keys())) == 13)
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])

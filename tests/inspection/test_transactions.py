@@ -15,7 +15,7 @@ from aiokafka.errors import IncompatibleBrokerVersion
 from tests.admin.doctor.local import QUEUES, LocalInstallation, of, problems
 from tests.explain.why.session import session_of
 from tests.metrics.test_engine import value
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.admin.doctor.engines import partition_statuses
 from tidelog.admin.doctor.findings import CheckContext, Health
@@ -149,15 +149,15 @@ async def test_the_engine_logs_and_measures_it_even_if_the_brokers_tell_nothing(
         watch = TransactionWatch(log, on_kafka.topics, 0.1)
         async with meanwhile(watch.run()):
             async with held(kafka.address, on_kafka.topics.prefix, tp):
-                await eventually(lambda: any(each.seconds > 1 for each in watch.found))
+                await until(lambda: any(each.seconds > 1 for each in watch.found))
                 async with counting_unread(COMMANDS_BEHIND, log, on_kafka.topics, lambda: {tp: 0}):
-                    await eventually(lambda: value("engine_commands_behind") is not None)
+                    await until(lambda: value("engine_commands_behind") is not None)
                     assert value("engine_commands_behind") == 1
                 with reading(lambda: read_transactions(watch)):
                     labels = {"topic": tp.topic, "partition": "1"}
                     assert await asyncio.to_thread(value, "open_transaction_seconds", **labels) > 1
                 assert describe_open(watch.found).endswith("a producer that the brokers do not name")
-            await eventually(lambda: not watch.found)
+            await until(lambda: not watch.found)
     [warning] = [
         each for each in caplog.records if each.levelno == logging.WARNING and tp.topic in each.message
     ]

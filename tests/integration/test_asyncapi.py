@@ -13,11 +13,12 @@ from uuid import uuid4
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 from jsonschema import Draft7Validator, FormatChecker
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.events.samples import COMMANDS, REPLIES, TRANSITIONS
 from tests.events.test_parsing import INVALID, VALID
 from tests.integration.foreign import SECONDS, Json
 from tests.providers.asyncapi import find_asyncapi
+from tests.providers.waiting import wait_until
 
 SHIPPED = Path(__file__).parents[2] / "docs/schemas/asyncapi.json"
 

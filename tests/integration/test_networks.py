@@ -12,9 +12,9 @@ from uuid import uuid4
 
 import asyncpg
 import pytest
-from tests.at_work import at_work
-from tests.one_process import until
+from tests.at_work import BOUND, at_work
 from tests.providers.proxy import Proxy
+from tests.providers.waiting import until
 
 from tidelog import App, NewJob, StrictContext
 from tidelog.admin.doctor.engines import check_clocks
@@ -97,7 +97,7 @@ async def test_a_transfer_may_outlast_its_timeout_until_it_stops(near, proxy):
         proxy.rate, proxy.uploaded = TWO_MBIT, 0
         append = asyncio.create_task(producer.append([record], timeout=3))
         # A server that is silent earlier may not get the record.
-        await until(lambda: proxy.uploaded > 10_000 or append.done())
+        await until(lambda: proxy.uploaded > 10_000 or append.done(), BOUND)
         proxy.delay = 3_600
         with pytest.raises(OutcomeUnknown):
             await append

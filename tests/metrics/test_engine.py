@@ -13,8 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.at_work import at_work
 from tests.core.playing import claim, enqueue, limit, pause, put_schedule, report, success
 from tests.log.conformance.cluster import MemoryCluster
+from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, once
-from tests.roles.engine.house import House, eventually
+from tests.roles.engine.house import House
 
 from tidelog.core.state.limits import estimate_tokens
 from tidelog.log.port import Log
@@ -51,7 +52,7 @@ async def measured(house: House, log: Log | None = None) -> AsyncIterator[None]:
     engine.metrics = EngineMetrics(engine)
     with reading(engine.metrics.read):
         async with at_work(engine):
-            await eventually(lambda: len(engine.serving) == house.partitions)
+            await until(lambda: len(engine.serving) == house.partitions)
             yield
 
 
@@ -70,24 +71,24 @@ async def test_demand_respects_limits_and_pauses(house: House) -> None:
         await house.ask(enqueue("mail/later", due_time="2030-01-01T00:00:00Z", command_id="0"))
         house.clock.advance(30)
         await house.ask(claim("mail", "w", command_id="1"))
-        await eventually(lambda: value("queue_demand_jobs", queue="mail") == 4)
+        await until(lambda: value("queue_demand_jobs", queue="mail") == 4)
         assert value("queue_due_jobs", queue="mail") == 3
         assert value("queue_oldest_due_seconds", queue="mail") == 30
         assert value("queue_jobs", queue="mail", state="Scheduled") == 4
         assert value("queue_jobs", queue="mail", state="Leased") == 1
         await house.ask({"type": "set_key_limit", "queue": "mail", "limit": 1, "command_id": "2"})
-        await eventually(lambda: value("queue_demand_jobs", queue="mail") == 2)  # a1 runs, b1 could
+        await until(lambda: value("queue_demand_jobs", queue="mail") == 2)  # a1 runs, b1 could
         await house.ask(limit("mail", 1, command_id="3"))
-        await eventually(lambda: value("queue_demand_jobs", queue="mail") == 1)
+        await until(lambda: value("queue_demand_jobs", queue="mail") == 1)
         assert value("queue_limit_jobs", queue="mail") == 1
         assert value("queue_paused", queue="mail") is None
         await house.ask(limit("mail", None, command_id="4"))
         rate = {"type": "set_rate_limit", "queue": "mail", "limit": 1, "window_seconds": 3600}
         await house.ask({"type": "set_key_limit", "queue": "mail", "limit": None, "command_id": "keys"})
         await house.ask({**rate, "burst": 2, "command_id": "rate"})
-        await eventually(lambda: value("queue_demand_jobs", queue="mail") == 3)  # two of three could start
+        await until(lambda: value("queue_demand_jobs", queue="mail") == 3)  # two of three could start
         await house.ask(pause("mail", command_id="5"))
-        await eventually(lambda: value("queue_paused", queue="mail") == 1)
+        await until(lambda: value("queue_paused", queue="mail") == 1)
         assert value("queue_demand_jobs", queue="mail") == 1
         assert value("queue_due_jobs", queue="mail") == 3
     assert value("queue_due_jobs", queue="mail") is None  # another engine reports it from now on
@@ -108,7 +109,7 @@ async def test_jobs_that_wait_for_the_rate_limit_are_no_demand(house: House) -> 
         rate = {"type": "set_rate_limit", "queue": "mail", "limit": 1, "window_seconds": 60}
         await house.ask({**rate, "command_id": "rate"})
         await house.ask(claim("mail", "w", command_id="claim"))
-        await eventually(lambda: value("queue_due_jobs", queue="mail") == 19)
+        await until(lambda: value("queue_due_jobs", queue="mail") == 19)
         assert value("queue_demand_jobs", queue="mail") == 1
 
 
@@ -118,7 +119,7 @@ async def test_waiting_times_are_right_within_a_bucket_up_to_hours(house: House)
             await house.ask(enqueue(f"mail/{number}", command_id=f"e{number}"))
             house.clock.advance(seconds)
             await run(house, "mail", number)
-        await eventually(lambda: value("transitions_total", queue="mail", type="succeeded") == 10)
+        await until(lambda: value("transitions_total", queue="mail", type="succeeded") == 10)
         buckets = {
             float(labels["le"]): count
             for name, labels, count in samples()
@@ -134,10 +135,10 @@ async def test_what_was_not_committed_does_not_count(house: House) -> None:
     log = FaultyLog(await house.cluster.connect(), once(Fault.LOST, house.topics.transitions))
     async with measured(house, log):
         await house.ask(enqueue("mail/1", command_id="1"))
-        await eventually(lambda: value("transitions_total", queue="mail", type="enqueued") == 1)
+        await until(lambda: value("transitions_total", queue="mail", type="enqueued") == 1)
         assert value("engine_failures_total", reason="unknown") == 1
         await house.append(house.record_of({"type": "no command", "reply_to": None, "queue": "mail"}))
-        await eventually(lambda: value("rejects_total") == 1)
+        await until(lambda: value("rejects_total") == 1)
 
 
 async def test_a_repeated_report_is_not_counted_as_stale(house: House) -> None:
@@ -150,7 +151,7 @@ async def test_a_repeated_report_is_not_counted_as_stale(house: House) -> None:
                 await house.until_step(f"lease_expired mail/{key}")
             await house.send(*[report("w", success(f"mail/{key}", 1), command_id=key)] * 3)
         await house.ask(enqueue("mail/last", command_id="last"))
-        await eventually(lambda: value("transitions_total", queue="mail", type="enqueued") == 3)
+        await until(lambda: value("transitions_total", queue="mail", type="enqueued") == 3)
         assert value("reports_stale_total") == 1
 
 
@@ -160,7 +161,7 @@ async def test_thousands_of_queues_do_not_make_thousands_of_time_series(house: H
             await house.send(*(enqueue(f"customer-{number}/job") for number in range(first, first + 500)))
         for number in range(60):
             await run(house, f"customer-{number}", 0)
-        await eventually(lambda: value("queue_due_jobs", queue=OTHER) == 4_900)
+        await until(lambda: value("queue_due_jobs", queue=OTHER) == 4_900)
         found = list(samples())
     assert len(found) <= 2_000
     enqueued = [count for name, labels, count in found if labels.get("type") == "enqueued"]
@@ -172,12 +173,12 @@ async def test_an_idle_queue_gives_its_place_to_others(house: House) -> None:
     async with measured(house):
         await house.send(*(enqueue(f"customer-{number}/job") for number in range(100)))
         await house.ask(enqueue("late/job", command_id="1"))
-        await eventually(lambda: value("queue_due_jobs", queue=OTHER) == 1)
+        await until(lambda: value("queue_due_jobs", queue=OTHER) == 1)
         for number in range(10):
             await run(house, f"customer-{number}", 0)
         house.clock.advance(3_700)
         # Those without jobs leave. The others stay, although nothing happens there.
-        await eventually(lambda: value("queue_due_jobs", queue="late") == 1)
+        await until(lambda: value("queue_due_jobs", queue="late") == 1)
         assert value("queue_due_jobs", queue="customer-0") is None
         assert value("transitions_total", queue="customer-0", type="enqueued") is None
         assert value("transitions_total", queue="customer-10", type="enqueued") == 1
@@ -191,7 +192,7 @@ async def test_a_backlog_is_measured_in_the_log(house: House) -> None:
             (lambda: dict.fromkeys(engine.next_offsets, 0), 1),
         ):
             async with counting_unread(COMMANDS_BEHIND, house.log, house.topics, next_offsets):
-                await eventually(lambda: value("engine_commands_behind") is not None)
+                await until(lambda: value("engine_commands_behind") is not None)
                 assert value("engine_commands_behind") == behind
 
 
@@ -205,14 +206,14 @@ async def test_the_age_of_a_backlog_is_that_of_its_oldest_record(house: House, m
         behind_second = engine.next_offsets
         offsets = dict.fromkeys(behind_second, 0)
         async with counting_unread(COMMANDS_BEHIND, house.log, house.topics, offsets.copy, ENGINE_BEHIND):
-            await eventually(lambda: age() > 0.5)
+            await until(lambda: age() > 0.5)
             await house.ask(enqueue("mail/2", command_id="2"))
-            await eventually(lambda: value("engine_commands_behind") == 2)
+            await until(lambda: value("engine_commands_behind") == 2)
             assert age() > 0.5
             offsets.update(behind_second)
-            await eventually(lambda: 0 < age() < 0.5)
+            await until(lambda: 0 < age() < 0.5)
             offsets.update(engine.next_offsets)
-            await eventually(lambda: value("engine_behind_seconds") == 0)
+            await until(lambda: value("engine_behind_seconds") == 0)
 
 
 async def test_ticks_and_dropped_jobs_are_counted(house: House) -> None:
@@ -220,12 +221,12 @@ async def test_ticks_and_dropped_jobs_are_counted(house: House) -> None:
         await house.send(enqueue("q/late", expires_in=30))
         await house.ask(put_schedule("q/s", "* * * * *", no_overlap=True, command_id="put"))
         house.clock.advance(65)
-        await eventually(lambda: value("schedule_ticks_total", outcome="created") == 1)
+        await until(lambda: value("schedule_ticks_total", outcome="created") == 1)
         assert (value("schedule_delay_seconds_count"), value("schedule_delay_seconds_sum")) == (1, 5)
         assert value("jobs_dropped_total", queue="q") == 1
         for skipped in (1, 2):
             house.clock.advance(60)
-            await eventually(lambda: value("schedule_ticks_total", outcome="skipped") == skipped)  # noqa: B023
+            await until(lambda: value("schedule_ticks_total", outcome="skipped") == skipped)  # noqa: B023
         assert (value("schedule_ticks_total", outcome="created"), value("schedules_broken")) == (1, 0)
 
 
@@ -235,7 +236,7 @@ async def test_each_key_is_demand_up_to_its_rate(house: House) -> None:
         rate = {"type": "set_key_rate_limit", "queue": "q", "limit": 2, "window_seconds": 3600}
         await house.ask({**rate, "command_id": "rate"})
         await run(house, "q", 1)
-        await eventually(lambda: value("queue_jobs", queue="q", state="Scheduled") == 3)
+        await until(lambda: value("queue_jobs", queue="q", state="Scheduled") == 3)
         assert value("queue_demand_jobs", queue="q") == 2  # a2 and b1
 
 

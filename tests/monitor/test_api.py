@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import orjson
 import pytest
-from tests.cli.running import wait_until
 from tests.monitor.conftest import Browse, Site
+from tests.providers.waiting import wait_until
 
 from tidelog.monitor.security.access import AccessFile, Scope
 from tidelog_projections.projection import Projection

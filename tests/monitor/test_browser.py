@@ -14,7 +14,8 @@ import asyncpg
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect, sync_playwright
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
+from tests.providers.waiting import wait_until
 
 PAGES: Final = {
     "/": None,

@@ -7,8 +7,9 @@ import shlex
 from collections.abc import Iterator
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.monitor.conftest import Site
+from tests.providers.waiting import wait_until
 
 APP = """\
 import asyncio

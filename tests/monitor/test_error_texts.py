@@ -13,11 +13,11 @@ import pytest
 import uvicorn
 from mcp import Client
 from tests.cli.running import SECONDS
-from tests.log.conformance.cluster import until
+from tests.log.conformance.cluster import poll_members_until
 from tests.monitor.test_any_job import browse
 from tests.monitor.test_assistants import call
 from tests.projections.story import Story, batch_of, records_of
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.cli.admin import initialise
 from tidelog.log.topics import letters_partition
@@ -66,7 +66,7 @@ async def fill(settings):
         records = [*records_of(story.events, topics), letter.record(letters_partition(topics))]
         await (await log.producer()).append(records, timeout=SECONDS)
         member = await log.join(topics.observer_group("watch"), topics.transitions)
-        await until(lambda: bool(member.assignment), member)
+        await poll_members_until(lambda: bool(member.assignment), member)
         await member.commit({0: 1}, timeout=SECONDS, notes={0: f"try 1 of event 0-1 failed: {ERROR}"})
         await member.close()
     return [job_id.partition("/")[2] for job_id in story.state.jobs if not job_id[2:].isdigit()], len(
@@ -79,7 +79,7 @@ async def serving(app):
     """A client of a real server, since streams need one."""
     server = uvicorn.Server(uvicorn.Config(app, port=0, log_config=None, timeout_graceful_shutdown=0))
     running = asyncio.create_task(server.serve())
-    await eventually(lambda: server.started)
+    await until(lambda: server.started)
     port = server.servers[0].sockets[0].getsockname()[1]
     try:
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=SECONDS) as client:

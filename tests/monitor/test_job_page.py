@@ -13,9 +13,10 @@ import httpx
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import expect, sync_playwright
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
 from tests.monitor.conftest import Site
 from tests.monitor.test_browser import PHONE, VIOLATIONS
+from tests.providers.waiting import wait_until
 
 from tidelog_projections.projection import Projection
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.cli.running import wait_until
 from tests.monitor.conftest import Site
 from tests.monitor.test_pages import submit
+from tests.providers.waiting import wait_until
 
 JOB = "greetings/order"
 API = f"/api/v1/jobs/{JOB}"

@@ -9,8 +9,8 @@ from html import unescape
 
 import httpx
 import pytest
-from tests.cli.running import wait_until
 from tests.monitor.conftest import Site
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Retry, Settings
 from tidelog_events.commands import Claim

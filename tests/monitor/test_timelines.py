@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from tests.cli.running import wait_until
 from tests.monitor.conftest import Site
+from tests.providers.waiting import wait_until
 
 
 def snoozed(site: Site, job_id: str) -> str:

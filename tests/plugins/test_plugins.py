@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.cli.running import PROCESS_SECONDS, is_alive, wait_until
+from tests.cli.running import PROCESS_SECONDS, is_alive
+from tests.providers.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ from tests.projections.story import at_start, random_story
 from tests.projections.tables import Tables
 from tests.providers.postgres import in_database
 from tests.providers.proxy import Link
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.roles.projector import rebuild
 from tidelog_projections.errors import RebuildRunning
@@ -60,5 +60,5 @@ async def test_a_cancelled_attempt_to_connect_sends_no_cancel_request(postgres_d
         await asyncio.wait([connecting])
         link.restore()
         (await asyncio.open_connection("127.0.0.1", urlsplit(link.dsn).port))[1].close()
-        await eventually(lambda: link.connections > opened)
+        await until(lambda: link.connections > opened)
         assert (connecting.cancelled(), link.connections) == (True, opened + 1)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
 from tests.at_work import at_work
 from tests.log.memory import MemoryLog, MemoryStore
 from tests.projections.story import Story, at_start, records_of
+from tests.providers import waiting
 
 from tidelog.log.topics import Topics
 from tidelog.roles.projector import Projector
@@ -66,7 +66,5 @@ async def reach(projection: Projection, *stories: Story) -> None:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition holds."""
-    async with asyncio.timeout(BOUND):
-        while not condition():  # noqa: ASYNC110  there is no event to wait for
-            await asyncio.sleep(0)
+    """These tests interrupt a projector at a certain point, so they must act at once."""
+    await waiting.until(condition, BOUND, pause=0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ import orjson
 from confluent_kafka.admin import AdminClient, NewTopic
 from tests.at_work import at_work
 from tests.cli.running import SECONDS, Installation
+from tests.providers.waiting import until
 
 from tidelog import App, Settings
 from tidelog.admin.doctor.findings import Finding
@@ -25,17 +25,6 @@ from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.worker_role import open_worker
 from tidelog.testing import WorkerSettings
 from tidelog.util.clock import wall_clock
-
-
-async def until(condition):
-    """Wait until a function, async or not, returns something true, and return that."""
-    began = time.monotonic()
-    while True:
-        result = condition()
-        if result := await result if inspect.isawaitable(result) else result:
-            return result
-        assert time.monotonic() - began < SECONDS
-        await asyncio.sleep(0.05)
 
 
 class Shop:

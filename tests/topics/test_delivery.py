@@ -6,7 +6,8 @@ from unittest.mock import patch
 import pytest
 from tests.at_work import BOUND
 from tests.log.conformance.cluster import read_to_end
-from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
+from tests.one_process import OneProcess, template_dsn  # noqa: F401
+from tests.providers.waiting import until
 
 from tidelog import GiveUp, OutputRecord, Sink, Source
 from tidelog.log.port import LogUnavailable, NewRecord, RecordTooLarge, TopicSpec
@@ -48,7 +49,7 @@ class Pipe(OneProcess):
         async def is_noted():
             return any(text in each.note for each in (await self.offsets(observer_id)).values())
 
-        await until(is_noted)
+        await until(is_noted, BOUND)
 
     async def catch_up(self, observer_id):
         """Run a source or a sink until it has committed the end of its topic."""
@@ -58,7 +59,7 @@ class Pipe(OneProcess):
             return not [tp for tp, each in offsets if each.offset < await self.log.end_offset(tp)]
 
         async with self.observer(observer_id):
-            await until(is_at_end)
+            await until(is_at_end, BOUND)
 
     async def work(self):
         """Make jobs of the records, and run them."""
@@ -134,7 +135,7 @@ async def test_a_sink_whose_offsets_were_deleted_stops_instead_of_writing_again(
     await pipe.deliver()
     await pipe.log.delete_group(pipe.topics.observer_group(SINK))
     async with pipe.observer(SINK):
-        await until(lambda: "is stopped: Kafka has deleted its offsets" in caplog.text)
+        await until(lambda: "is stopped: Kafka has deleted its offsets" in caplog.text, BOUND)
     assert await pipe.written() == [1]
 
 

@@ -18,7 +18,8 @@ from aiokafka.codec import lz4_encode, snappy_encode, zstd_encode
 from aiokafka.record.util import calc_crc32c
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from tests.metrics.test_engine import value
-from tests.topics.shop import Shop, until
+from tests.providers.waiting import until
+from tests.topics.shop import Shop
 from tests.topics.test_sink import echo, run
 from tests.topics.test_source import collect
 

@@ -15,7 +15,8 @@ from confluent_kafka.admin import NewPartitions
 from tests.cli.running import SECONDS
 from tests.log.kafka.refuser import Api, Code, Refuser
 from tests.metrics.test_engine import value
-from tests.topics.shop import Shop, until
+from tests.providers.waiting import until
+from tests.topics.shop import Shop
 from tests.topics.test_source import TRACE
 
 from tidelog import Sink, Source

@@ -11,7 +11,8 @@ import confluent_kafka
 import pytest
 from confluent_kafka.admin import NewPartitions
 from tests.cli.running import SECONDS, Installation
-from tests.topics.shop import Shop, until
+from tests.providers.waiting import until
+from tests.topics.shop import Shop
 
 from tidelog import App, DefinitionError, JobContext, Retry, Source, SourceRecord
 from tidelog.encryption import Encryption, Keys

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from tests.at_work import at_work
 from tests.log.memory import MemoryLog, MemoryStore
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.admin.doctor.examine import NAMES, Target, examine
 from tidelog.admin.doctor.findings import Finding, Health
@@ -100,7 +100,7 @@ class LocalInstallation:
         async with await self.connect() as log:
             engine = Engine(log, self.topics)
             async with at_work(engine):
-                await eventually(lambda: len(engine.serving) == PARTITIONS)
+                await until(lambda: len(engine.serving) == PARTITIONS)
                 yield
 
     @asynccontextmanager

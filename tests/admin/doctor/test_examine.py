@@ -13,7 +13,7 @@ from tests.admin.doctor.local import PARTITIONS, QUEUES, LocalInstallation, of, 
 from tests.log.memory import MemoryLog
 from tests.projections.story import Story, records_of
 from tests.providers.postgres import in_database
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.admin.doctor import engines
 from tidelog.admin.doctor.examine import NAMES, Target, examine
@@ -43,7 +43,7 @@ async def test_a_healthy_installation(on_kafka: LocalInstallation) -> None:
     await on_kafka.initialise()
     async with on_kafka.engine(), on_kafka.projector() as projector:
         await on_kafka.enqueue(2, delay=3_600)  # a due job without a worker is soon a problem
-        await eventually(lambda: projector.counters.records >= 2 * PARTITIONS)
+        await until(lambda: projector.counters.records >= 2 * PARTITIONS)
         findings = await on_kafka.examine()
     assert problems(findings) == []
     assert [name for name in NAMES if not of(findings, name)] == ["values"]  # only the command writes
@@ -101,7 +101,7 @@ async def test_a_projector_that_lags(local: LocalInstallation) -> None:
     async with local.engine():
         async with local.projector() as projector:
             await local.enqueue()
-            await eventually(lambda: projector.counters.records >= PARTITIONS)
+            await until(lambda: projector.counters.records >= PARTITIONS)
         assert (await the(local, "projection")).message == "Postgres is up to date"
         await local.enqueue(4)
     for seconds, health in ((0, Health.OK), (30, Health.WARNING), (100, Health.ERROR)):
@@ -175,7 +175,7 @@ async def test_overdue_jobs_without_a_worker(local: LocalInstallation) -> None:
     await local.initialise()
     async with local.engine(), local.projector() as projector:
         await local.enqueue()
-        await eventually(lambda: projector.counters.records >= PARTITIONS)
+        await until(lambda: projector.counters.records >= PARTITIONS)
         for seconds, health in ((2, Health.WARNING), (70, Health.ERROR)):
             findings = await later(local, seconds).examine("queues")
             assert [(finding.health, finding.message.partition(";")[0]) for finding in findings] == [

@@ -9,8 +9,9 @@ import sys
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.projections.tables import Tables
+from tests.providers.waiting import wait_until
 
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics

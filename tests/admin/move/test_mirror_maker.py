@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import count
@@ -20,6 +18,7 @@ from tests.admin.move.test_move_log import APP, QUEUES, lines
 from tests.cli.running import Installation, Process
 from tests.providers.kafka_broker import JavaBroker
 from tests.providers.mirror_maker import running_mirror
+from tests.providers.waiting import wait_until
 
 from tidelog.admin.move.copying import records_of
 from tidelog.log.address import open_log
@@ -30,13 +29,6 @@ MANUAL = Path(__file__).parents[3] / "docs/runbooks/kafka-was-lost.md"
 PARTITIONS = 3
 SECONDS = 180.0
 """Three Java processes start on a busy machine."""
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 def read(address: str, topic: str) -> list[Record]:
@@ -114,7 +106,7 @@ def test_an_installation_continues_from_its_mirror(tmp_path: Path, postgres_dsn:
             return [stack.enter_context(installation.start(*command)) for command in commands]
 
         old_roles = roles(old)
-        wait_until(lambda: lines(old, "observed"))  # a tick of the schedule
+        wait_until(lambda: lines(old, "observed"), SECONDS)  # a tick of the schedule
         first_observed = set(lines(old, "observed"))
         with running_mirror(tmp_path, properties):
             old.enqueue("work", "work/ended")
@@ -125,10 +117,12 @@ def test_an_installation_continues_from_its_mirror(tmp_path: Path, postgres_dsn:
             asyncio.run(abort_transaction(primary.address))
             stop = Event()
             stack.callback(stop.set)
-            wait_until(lambda: read(target, "primary.tidelog.state"))
+            wait_until(lambda: read(target, "primary.tidelog.state"), SECONDS)
             sending = threads.submit(asyncio.run, keep_sending(source, stop))
-            wait_until(lambda: asyncio.run(has_observer_offsets(target)))
-            wait_until(lambda: any(r.key == b"work/load-300" for r in read(target, "primary.tidelog.state")))
+            wait_until(lambda: asyncio.run(has_observer_offsets(target)), SECONDS)
+            wait_until(
+                lambda: any(r.key == b"work/load-300" for r in read(target, "primary.tidelog.state")), SECONDS
+            )
             primary.kill()
             for process in old_roles:
                 process.signal(signal.SIGKILL)
@@ -157,12 +151,12 @@ def test_an_installation_continues_from_its_mirror(tmp_path: Path, postgres_dsn:
             events = [orjson.loads(record.value or b"") for record in read(target, "tidelog.transitions")]
             return [event["job_id"] for event in events if event["type"] == "succeeded"]
 
-        wait_until(lambda: {*kept, "holding/held", "far/child"} <= set(succeeded()))
+        wait_until(lambda: {*kept, "holding/held", "far/child"} <= set(succeeded()), SECONDS)
         ended = succeeded()
         assert len(ended) == len(set(ended))
         ticks = {job_id for job_id in ended if job_id.startswith("work/ticks")}
         before_the_observer = {job_id for job_id in ticks if job_id < min(first_observed)}
-        wait_until(lambda: set(ended) - before_the_observer <= set(lines(new, "observed")))
+        wait_until(lambda: set(ended) - before_the_observer <= set(lines(new, "observed")), SECONDS)
         assert new.ended("far/child")["state"] == "Succeeded"
         new.run("enqueue", "work", "--queue", "work", "--key", "ended")
         assert new.events("work/ended").count("enqueued") == lines(new, "done")["work/ended"] == 1

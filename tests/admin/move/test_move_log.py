@@ -13,9 +13,10 @@ from threading import Event
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import SECONDS, Installation, Process, wait_until
+from tests.cli.running import SECONDS, Installation, Process
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
+from tests.providers.waiting import wait_until
 
 from tidelog.client.client import Client
 from tidelog.log.address import open_log

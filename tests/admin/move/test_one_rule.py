@@ -20,9 +20,9 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from tests.admin.move.interrupted import Run, running_fork_server
 from tests.at_work import BOUND, at_work
-from tests.inspection.test_replaced_topics import until
+from tests.inspection.test_replaced_topics import until_answer
 from tests.projections.tables import Tables
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.admin.move.copying import records_of
 from tidelog.client.sending.dispatcher import Dispatcher
@@ -186,7 +186,7 @@ class Scene:
         await admin.start()
         await admin.delete_topics(list(names))
         await admin.close()
-        await until(lambda: self.kafka.topic_ids(names), lambda found: not found)
+        await until_answer(lambda: self.kafka.topic_ids(names), lambda found: not found)
 
     async def end_transactions(self) -> None:
         """Release the locks of a silent process, as Postgres does after a minute."""
@@ -280,7 +280,7 @@ async def frozen(scene: Scene, _: None) -> None:
     late = {}
     for phase in PHASES[scene.command]:
         late[phase] = scene.start(None, phase, signal.SIGSTOP)
-        await eventually(late[phase].is_frozen)
+        await until(late[phase].is_frozen)
         await scene.end_transactions()
         await scene.clear_up(phase)
     await scene.finish()
@@ -296,7 +296,7 @@ async def frozen(scene: Scene, _: None) -> None:
 async def waiting_for_a_frozen_run(scene: Scene, phase: str) -> None:
     await scene.prepare()
     late = scene.start(None, phase, signal.SIGSTOP, 5)
-    await eventually(late.is_frozen)
+    await until(late.is_frozen)
     assert "has to end first" in await scene.succeed()
     os.kill(late.process.pid, signal.SIGCONT)
     assert (await late.end(), "lost its lock" in late.output) == (1, True)
@@ -350,9 +350,9 @@ async def on_topics_of_the_team(scene: Scene, _: None) -> None:
     early = scene.start("init")
     assert (await early.end(), "tidelog move-log" in early.output) == (3, True), early.output
     roles = [scene.start(role) for role in ("engine", "projector")]
-    await eventually(lambda: all("Waiting for the move to Kafka" in role.output for role in roles))
+    await until(lambda: all("Waiting for the move to Kafka" in role.output for role in roles))
     await scene.succeed()
-    await eventually(lambda: "Engine started" in roles[0].output and "Projector started" in roles[1].output)
+    await until(lambda: "Engine started" in roles[0].output and "Projector started" in roles[1].output)
     for role in roles:
         role.process.terminate()
         assert await role.end() == 0, role.output
@@ -365,7 +365,7 @@ async def beside_a_projector(scene: Scene, _: None) -> None:
     async with await Projection.connect(scene.dsn) as tables:
         projector = Projector(scene.kafka, scene.original, tables)
         async with at_work(projector):
-            await eventually(lambda: projector.complete_until is not None)
+            await until(lambda: projector.complete_until is not None)
             await scene.refuse(None, "For a rehearsal, set TIDELOG_POSTGRES to another database")
     await scene.succeed()
     await scene.work()

@@ -23,9 +23,10 @@ import orjson
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from tests.cli.running import Installation, Process, wait_until
+from tests.cli.running import Installation, Process
 from tests.projections.tables import Tables
 from tests.providers.postgres import create_database, drop_database, in_database
+from tests.providers.waiting import wait_until
 from typer.testing import Result
 
 from tidelog.admin.move.copying import records_of

@@ -15,7 +15,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from tests.at_work import BOUND, at_work
 from tests.cli.running import Installation
-from tests.inspection.test_replaced_topics import until
+from tests.inspection.test_replaced_topics import until_answer
 from tests.log.kafka.refuser import Api, Code, Refuser
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
@@ -75,7 +75,7 @@ class Site:
         return [orjson.loads(record.value or b"") for record in records]
 
     async def wait_for(self, topics: Topics, kind: str, key: str) -> None:
-        await until(lambda: self.events(topics), lambda events: (kind, key) in map(summary, events))
+        await until_answer(lambda: self.events(topics), lambda events: (kind, key) in map(summary, events))
 
     async def remember(self, name: str) -> None:
         tps = [(topic, partition) for topic in NAMES for partition in (0, 1)]
@@ -122,7 +122,7 @@ async def site(kafka: Broker | GivenBroker, postgres_dsn: str) -> AsyncIterator[
             await site.send(old, "work", {"type": "enqueue", "queue": "work", "wire_name": "without-id"})
             await site.send(old, "far", {"type": "pause_queue", "queue": "far"})
             await site.wait_for(old, "queue_paused", "far")
-            await until(lambda: site.events(old), lambda events: len(events) == 2)
+            await until_answer(lambda: site.events(old), lambda events: len(events) == 2)
             await site.remember("empty")
             await site.send(old, "work", enqueue("work/parent"))
             await site.wait_for(old, "enqueued", "work/parent")
@@ -174,7 +174,7 @@ async def test_a_child_does_not_wait_for_a_message_that_is_lost(site: Site, mome
     await site.restore(site.mirror)
     async with at_work(Engine(site.log, site.new)):
         if moment == "parent":
-            await until(lambda: site.read(site.new.links, 1), bool)  # the reply about the parent
+            await until_answer(lambda: site.read(site.new.links, 1), bool)  # the reply about the parent
             assert ("cancelled", "far/child") not in map(summary, await site.events(site.new))
             await site.send(site.new, "work", {"type": "cancel", "job_id": "work/parent"})
         await site.wait_for(site.new, "cancelled", "far/child")
@@ -208,7 +208,9 @@ async def test_a_caller_does_not_wait_for_a_message_that_is_lost(site: Site, mom
     )
     await site.restore(site.mirror)
     async with at_work(Engine(site.log, site.new)):
-        await until(lambda: site.events(site.new), lambda found: kind in (e.get("kind") for e in found))
+        await until_answer(
+            lambda: site.events(site.new), lambda found: kind in (e.get("kind") for e in found)
+        )
     [value] = [event["value"] for event in await site.events(site.new) if event.get("kind") == kind]
     assert value == (7 if kind == "Output" else {"cause": "it was purged or lost", "lost": True})
 
@@ -286,7 +288,7 @@ async def test_nothing_is_lost_after_partitions_were_added(site: Site, is_old: b
     await admin.start()
     await admin.create_partitions({name: NewPartitions(5) for name in old.partitioned})
     await admin.close()
-    await until(lambda: log.partitions(old.commands), lambda count: count == 5)
+    await until_answer(lambda: log.partitions(old.commands), lambda count: count == 5)
     await site.send(
         old, "work", [enqueue("work/parent"), enqueue("work/after", expires_in=600)], partitions=5
     )
@@ -358,7 +360,7 @@ async def test_equal_commands_of_one_millisecond_are_decided_once(site: Site) ->
         async with at_work(Engine(site.log, site.old)):
             for _ in range(5):
                 await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
-            await until(lambda: twins(site.old), lambda count: count == 5)
+            await until_answer(lambda: twins(site.old), lambda count: count == 5)
         await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
     await site.remember("ended")
     await site.fill_mirror(lambda name, number: site.moments["ended"][name, number])

@@ -13,7 +13,8 @@ import pytest
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, PostgresCluster
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
-from tests.roles.engine.house import CLIENT_ID, REPLY_PARTITIONS, House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import CLIENT_ID, REPLY_PARTITIONS, House
 
 from tidelog.admin.move import forward_commands, move_log
 from tidelog.admin.move.move import MoveProgress
@@ -151,7 +152,7 @@ async def test_a_killed_move_loses_and_repeats_nothing(
         await new.log.create_topics(new.topics.specs(PARTITIONS, REPLY_PARTITIONS))
         async with new.running():
             assert (await old.ask(enqueue("d/late", "a/unread")))["result"] == "Ok"
-            await eventually(lambda: f"Set TIDELOG_LOG={new.log.address}" in caplog.text)
+            await until(lambda: f"Set TIDELOG_LOG={new.log.address}" in caplog.text)
             stop.set()
             await forwarding
             with pytest.raises(LogError, match=f"moved to {new.log.address}"):

@@ -10,12 +10,12 @@ from datetime import UTC, datetime
 import orjson
 import pytest
 from mcp import Client
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.cli.test_progress import on_terminal
 from tests.monitor.conftest import Site
 from tests.monitor.test_any_job import browse
 from tests.monitor.test_assistants import call
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until, wait_until
 
 from tidelog import App, NewJob
 from tidelog.explain.whatif import process
@@ -170,7 +170,7 @@ def test_the_monitor_runs_one_child_at_a_time_and_only_for_so_long(mail, monkeyp
             tool = asyncio.create_task(
                 call(assistant, "what_if", queue="mail", since=since, limit="2", fair=True)
             )
-            await eventually(process._ONE_AT_A_TIME.locked)  # noqa: SLF001
+            await until(process._ONE_AT_A_TIME.locked)  # noqa: SLF001
             # The child takes far longer to start than this request takes to arrive.
             assert (await api.get(path)).status_code == 429
             assert orjson.loads(await tool) | {"until": None} == expected | {"until": None}

@@ -22,8 +22,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.monitor.conftest import Site
+from tests.providers.waiting import wait_until
 from typer.testing import CliRunner
 
 import tidelog.explain.why

@@ -271,7 +271,7 @@ def fold(records: Sequence[Record]) -> Mapping[bytes | None, bytes]:
     return state
 
 
-async def until(condition: Callable[[], bool], *members: Member) -> None:
+async def poll_members_until(condition: Callable[[], bool], *members: Member) -> None:
     """Wait until the condition is true, while the members' assignments change."""
     async with asyncio.timeout(SECONDS):
         while not condition():

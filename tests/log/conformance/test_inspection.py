@@ -5,7 +5,7 @@ from __future__ import annotations
 from uuid import uuid4
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, Cluster, append, record, until
+from tests.log.conformance.cluster import SECONDS, Cluster, append, poll_members_until, record
 
 from tidelog.log.port import MAX_NOTE_BYTES, Cleanup, GroupDescription, GroupInUse, Log, TopicPartition
 
@@ -44,7 +44,7 @@ async def test_groups_are_described(cluster: Cluster, log: Log) -> None:
     topic, prefix = await cluster.new_topic(4), uuid4().hex
     await append(log, *(record(topic, "v", partition=partition) for partition in range(4)))
     first, second = await log.join(f"{prefix}-a", topic), await log.join(f"{prefix}-a", topic)
-    await until(lambda: len(first.assignment) == len(second.assignment) == 2, first, second)
+    await poll_members_until(lambda: len(first.assignment) == len(second.assignment) == 2, first, second)
     for member in (first, second):
         await member.commit(dict.fromkeys(member.assignment, 1), timeout=SECONDS)
 
@@ -68,7 +68,7 @@ async def test_groups_are_described(cluster: Cluster, log: Log) -> None:
 async def test_a_note_is_kept_until_the_next_commit(cluster: Cluster, log: Log) -> None:
     topic, group = await cluster.new_topic(2), uuid4().hex
     member = await log.join(group, topic)
-    await until(lambda: len(member.assignment) == 2, member)
+    await poll_members_until(lambda: len(member.assignment) == 2, member)
     await member.commit({0: 0, 1: 0}, notes={1: "try 3 failed: nö"}, timeout=SECONDS)
     found = await the_group(log, group)
     assert found is not None
@@ -88,7 +88,7 @@ async def test_a_group_can_be_deleted_when_it_has_no_members(cluster: Cluster, l
     assert await log.groups(name) == []
     members = [await log.join(group, topic) for group in (name, f"{name}-b")]
     for member in members:
-        await until(lambda member=member: len(member.assignment) == 2, member)  # type: ignore[misc]
+        await poll_members_until(lambda member=member: len(member.assignment) == 2, member)  # type: ignore[misc]
         await member.commit({0: 3, 1: 4}, notes={0: "n"}, timeout=SECONDS)
     with pytest.raises(GroupInUse, match=name):
         await log.delete_group(name)
@@ -102,7 +102,7 @@ async def test_a_group_can_be_deleted_when_it_has_no_members(cluster: Cluster, l
     [other] = await log.groups(name)
     assert (other.name, len(other.committed)) == (f"{name}-b", 2)
     back = await log.join(name, topic)
-    await until(lambda: len(back.assignment) == 2, back)
+    await poll_members_until(lambda: len(back.assignment) == 2, back)
     assert [await back.committed(partition) for partition in (0, 1)] == [None, None]
     await back.commit({0: 0}, timeout=SECONDS)
     found = await the_group(log, name)

@@ -18,10 +18,11 @@ import psycopg
 import pytest
 import typer.main
 from scripts import kafka_acls
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
 from tests.inspection.test_transactions import held
 from tests.providers.kafka_authorizer import Authorizer, running_authorizer
 from tests.providers.ports import free_ports
+from tests.providers.waiting import wait_until
 
 from tidelog.cli.commands import app
 from tidelog.log.address import open_log

@@ -15,7 +15,7 @@ from aiokafka.errors import KafkaTimeoutError
 from tests.at_work import at_work
 from tests.log.conformance.cluster import KafkaCluster, read_to_end
 from tests.log.kafka.engine_process import queues_for
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
@@ -68,7 +68,7 @@ async def test_parents_and_children_in_several_partitions(
     grandchildren = [NewJob("x", queue=queue, parents=[job.job_id for job in children]) for queue in QUEUES]
     jobs = [*grandchildren, *children, *parents]
     enqueueing = asyncio.create_task(client.enqueue_many(jobs, atomic=atomic, timeout=_BOUND))
-    await eventually(lambda: client.pending > 0)  # some commands are in the log before the engine starts
+    await until(lambda: client.pending > 0)  # some commands are in the log before the engine starts
     async with at_work(engine):
         assert await enqueueing == [job.job_id for job in jobs]
     assert await enqueued(log, topics) == {job.job_id: len(job.parents) for job in jobs}

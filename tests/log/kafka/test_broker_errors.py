@@ -12,7 +12,15 @@ from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.transaction import EndTxnRequest
 from aiokafka.record.util import calc_crc32c
-from tests.log.conformance.cluster import SECONDS, KafkaCluster, append, read_to_end, record, until, values
+from tests.log.conformance.cluster import (
+    SECONDS,
+    KafkaCluster,
+    append,
+    poll_members_until,
+    read_to_end,
+    record,
+    values,
+)
 
 from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.kafka.patches.requests import OffsetForLeaderEpochRequest
@@ -102,7 +110,7 @@ async def test_an_offset_is_committed_without_a_note_that_the_broker_rejects(
     monkeypatch.setattr("tidelog.log.kafka.member.MAX_NOTE_BYTES", 2 * len(_TOO_LARGE))
     topic = await cluster.new_topic()
     member = await log.join(topic, topic)
-    await until(lambda: member.assignment == {0}, member)
+    await poll_members_until(lambda: member.assignment == {0}, member)
     await member.commit({0: 3}, notes={0: _TOO_LARGE}, timeout=SECONDS)
     assert await member.committed(0) == 3
     [group] = await log.groups(topic)

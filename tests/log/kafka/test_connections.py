@@ -14,7 +14,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import TopicAuthorizationFailedError
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.metadata import MetadataRequest
-from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, until
+from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, poll_members_until
 
 from tidelog.log.kafka.connection import Connection
 from tidelog.log.kafka.log import KafkaLog
@@ -168,7 +168,7 @@ async def test_a_group_gets_partitions_of_a_topic_that_was_created_after_it_join
         assert await member.changed(timeout=SECONDS)
         assert member.assignment == frozenset()
         await log.create_topics([TopicSpec(topic, 2)])
-        await until(lambda: member.assignment == {0, 1}, member)
+        await poll_members_until(lambda: member.assignment == {0, 1}, member)
     finally:
         await member.close()
 

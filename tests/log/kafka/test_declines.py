@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.log import KafkaLog
@@ -24,8 +24,8 @@ async def test_a_change_during_a_rebalance_is_not_lost(kafka, monkeypatch) -> No
     async with await KafkaLog.open(kafka.address) as log:
         await log.create_topics([TopicSpec(name, 4)])
         good, bad = await log.join(name, name), await log.join(name, name)
-        await eventually(lambda: len(good.assignment) == len(bad.assignment) == 2)
+        await until(lambda: len(good.assignment) == len(bad.assignment) == 2)
         bad.decline(frozenset(range(4)))
-        await eventually(lambda: len(good.assignment) == 4)
+        await until(lambda: len(good.assignment) == 4)
         bad.decline(frozenset({3}))
-        await eventually(lambda: len(good.assignment) == len(bad.assignment) == 2)
+        await until(lambda: len(good.assignment) == len(bad.assignment) == 2)

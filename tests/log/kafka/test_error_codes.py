@@ -13,7 +13,7 @@ import pytest
 from aiokafka.conn import AIOKafkaConnection
 from tests.log.conformance.cluster import SECONDS, append, next_values, read_to_end, record, values
 from tests.log.kafka.refuser import Api, Code, refusal
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -185,7 +185,7 @@ async def take_part(log, topic, group, refuser, api, code):
             await until_member(member, lambda: refuser.sent.count(api) > 1)
         await member.commit({0: 7}, timeout=SECONDS)
         if api is Api.OFFSET_FETCH:
-            await eventually(lambda: refuser.sent)
+            await until(lambda: refuser.sent)
             refuser.refuse(api, code)
         assert await member.committed(0) == 7
     finally:
@@ -235,7 +235,7 @@ async def test_a_member_recovers_when_it_gets_its_access_back(cluster, log, refu
     member = await log.join(topic := await cluster.new_topic(), topic)
     with pytest.raises(LogUnavailable, match=_DENIED):
         await until_member(member, lambda: False)
-    await eventually(lambda: refuser.sent.count(api) > 1)
+    await until(lambda: refuser.sent.count(api) > 1)
     async with asyncio.timeout(SECONDS):
         while not member.assignment:
             with suppress(LogUnavailable):  # aiokafka may report one refusal twice

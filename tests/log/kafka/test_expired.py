@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
@@ -12,6 +11,7 @@ from aiokafka import AIOKafkaProducer
 from tests.at_work import at_work
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, append, record
 from tests.projections.story import Story, records_of
+from tests.providers.waiting import until
 
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.lag import committed_lags
@@ -42,9 +42,10 @@ async def abort_transaction(address: str, log: Log, tp: TopicPartition) -> int:
 
 
 async def until_read_to(position: Callable[[], Awaitable[int]], end: int) -> None:
-    async with asyncio.timeout(SECONDS):
-        while await position() < end:  # noqa: ASYNC110  the broker and Postgres have no event to wait on
-            await asyncio.sleep(0.05)
+    async def has_read() -> bool:
+        return await position() >= end
+
+    await until(has_read, SECONDS)
 
 
 async def test_an_engine_saves_its_position_after_an_aborted_transaction(

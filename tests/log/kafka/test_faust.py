@@ -6,7 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,12 +17,14 @@ from msgspec.structs import replace
 from tests.events.samples import LIFE
 from tests.providers.kafka_cluster import Cluster
 from tests.providers.ports import free_ports
+from tests.providers.waiting import until
 
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog_events.codec import encode_transition
 
+WAIT_SECONDS = 90.0
 HEAD = """\
 import asyncio, os
 from tidelog.observer.faust import faust_app, transition_topic
@@ -173,15 +175,9 @@ class Stream:
                 await asyncio.sleep(0.1)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(90):
-        while not condition():  # noqa: ASYNC110  another process
-            await asyncio.sleep(0.02)
-
-
 async def stop(worker: subprocess.Popen[bytes]) -> None:
     worker.terminate()
-    await until(lambda: worker.poll() is not None)
+    await until(lambda: worker.poll() is not None, WAIT_SECONDS)
 
 
 @pytest.fixture
@@ -197,11 +193,11 @@ async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, m
     monkeypatch.setenv("NO_CYTHON", no_cython)
     await stream.write(range(100))
     with stream.worker(TWO_AGENTS) as worker:
-        await until(lambda: stream.seen("slow"))  # the other agent is ahead
+        await until(lambda: stream.seen("slow"), WAIT_SECONDS)  # the other agent is ahead
         await stop(worker)
     await stream.write(range(100, 110))
     with stream.worker(TWO_AGENTS) as worker:
-        await until(lambda: {108, 109} <= set(stream.seen("slow")))
+        await until(lambda: {108, 109} <= set(stream.seen("slow")), WAIT_SECONDS)
         await stop(worker)
     assert stream.seen("fast") == stream.seen("slow") == list(range(110))
     assert stream.seen("count-0") == stream.seen("count-1") == list(range(1, 56))
@@ -212,12 +208,12 @@ async def test_a_restart_misses_no_event_while_a_table_is_recovered(stream: Stre
     (port,) = free_ports(1)
     await stream.write(range(4))
     with stream.worker(on_port(port) + COUNTING + PAGE) as worker:
-        await until(lambda: len(stream.seen("seen")) == 4)
-        await until(lambda: ports_of(worker) == [port])  # an app with a page needs no option
+        await until(lambda: len(stream.seen("seen")) == 4, WAIT_SECONDS)
+        await until(lambda: ports_of(worker) == [port], WAIT_SECONDS)  # an app with a page needs no option
         await stop(worker)
     await stream.write(range(4, 8))
     with stream.worker(COUNTING + LATE_FETCH):
-        await until(lambda: len(stream.seen("seen")) == 8)
+        await until(lambda: len(stream.seen("seen")) == 8, WAIT_SECONDS)
     assert stream.seen("seen") == list(range(8))
 
 
@@ -227,7 +223,7 @@ async def test_a_takeover_misses_no_event_of_a_partition_without_a_commit(stream
         with stream.worker(HANGING + LATE_PAUSE):
             await stream.wait_for_members(2)
         await stream.write(range(4))  # the killed worker still has its partition
-        await until(lambda: len(stream.seen("seen")) == 4)
+        await until(lambda: len(stream.seen("seen")) == 4, WAIT_SECONDS)
     assert stream.seen("seen") == list(range(4))
 
 
@@ -236,15 +232,15 @@ async def test_a_refusal_of_its_offsets_repeats_nothing(stream: Stream, capfd) -
     root = str(Path(__file__).parents[3])
     await stream.write(range(4))
     with stream.worker(HANGING) as worker:
-        await until(lambda: len(stream.seen("seen")) == 4)
+        await until(lambda: len(stream.seen("seen")) == 4, WAIT_SECONDS)
         await stop(worker)
     await stream.write(range(4, 8))
     with stream.worker(HANGING + REFUSALS, PYTHONPATH=root, REFUSAL="COORDINATOR_LOAD_IN_PROGRESS") as worker:
-        await until(lambda: {6, 7} <= set(stream.seen("seen")))
+        await until(lambda: {6, 7} <= set(stream.seen("seen")), WAIT_SECONDS)
         await stop(worker)
     assert stream.seen("seen") == list(range(8))
     with stream.worker(HANGING + REFUSALS, PYTHONPATH=root, REFUSAL="GROUP_AUTHORIZATION_FAILED") as worker:
-        await until(lambda: worker.poll() is not None)
+        await until(lambda: worker.poll() is not None, WAIT_SECONDS)
     assert "GroupAuthorizationFailedError" in capfd.readouterr().err
     assert stream.seen("seen") == list(range(8))
 
@@ -263,13 +259,13 @@ async def test_a_rebalance_repeats_nothing_and_a_port_is_opened_only_on_request(
     (port,) = free_ports(1)
     await stream.write(range(20))
     with stream.worker(on_port(port) + HANGING) as first:
-        await until(lambda: len(stream.seen("seen")) == 20)
+        await until(lambda: len(stream.seen("seen")) == 20, WAIT_SECONDS)
         assert ports_of(first) == []
         with stream.worker(on_port(port) + HANGING, "--with-web") as second:
             await stream.wait_for_members(2)
             await stream.write(range(20, 30))
-            await until(lambda: {28, 29} <= set(stream.seen("seen")))
-            await until(lambda: ports_of(second) == [port])
+            await until(lambda: {28, 29} <= set(stream.seen("seen")), WAIT_SECONDS)
+            await until(lambda: ports_of(second) == [port], WAIT_SECONDS)
             await stop(second)
         await stop(first)
     assert stream.seen("seen") == list(range(30))
@@ -282,21 +278,21 @@ async def test_a_kill_misses_no_event_in_progress(log: Log, topics: Topics, tmp_
     stream = Stream(log, topics, tmp_path)
     await stream.write(range(45), partitions=3)
     with stream.worker(HANGING, HANGS_AT="0 16", COMMITS="0.1"):
-        await until(lambda: len(stream.seen("seen")) == 43)
+        await until(lambda: len(stream.seen("seen")) == 43, WAIT_SECONDS)
         async with asyncio.timeout(60):
             while await stream.committed(2) < 29:  # noqa: ASYNC110  15 events, and the markers between them
                 await asyncio.sleep(0.05)
     assert await stream.committed(0) == 0
     assert await stream.committed(1) <= 10  # an event and its marker take two offsets
     with stream.worker(HANGING):
-        await until(lambda: set(stream.seen("seen")) == set(range(45)))
+        await until(lambda: set(stream.seen("seen")) == set(range(45)), WAIT_SECONDS)
 
 
 @pytest.mark.long
 async def test_its_fetches_have_the_version_that_only_a_leader_answers(stream: Stream) -> None:
     await stream.write(range(2))
     with stream.worker(HANGING + VERSIONS):
-        await until(lambda: len(stream.seen("seen")) == 2)
+        await until(lambda: len(stream.seen("seen")) == 2, WAIT_SECONDS)
     assert set(stream.seen("versions")) == {10}
 
 
@@ -309,6 +305,6 @@ async def test_a_changelog_has_the_replication_of_the_log(
         stream, name = Stream(log, topics, tmp_path), f"{topics.prefix}-counts-changelog"
         await stream.write(range(10))
         with stream.worker(TWO_AGENTS):
-            await until(lambda: len(stream.seen("fast")) == 10)
+            await until(lambda: len(stream.seen("fast")) == 10, WAIT_SECONDS)
         replicas = (await log.describe_topics([name]))[name].replicas
     assert (replicas.factor, replicas.min_insync) == (3, 2)

@@ -10,7 +10,7 @@ from errno import EMFILE
 import pytest
 from aiokafka import AIOKafkaConsumer
 from aiokafka.coordinator.assignors.range import RangePartitionAssignor
-from tests.log.conformance.cluster import SECONDS, KafkaCluster, until
+from tests.log.conformance.cluster import SECONDS, KafkaCluster, poll_members_until
 
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.port import GroupMember, Log, LogUnavailable, Member
@@ -26,7 +26,7 @@ async def joined(cluster: KafkaCluster, log: Log) -> tuple[str, Member]:
     """A group with the name of its topic, and its only member."""
     topic = await cluster.new_topic(2)
     member = await log.join(topic, topic)
-    await until(lambda: member.assignment == {0, 1}, member)
+    await poll_members_until(lambda: member.assignment == {0, 1}, member)
     return topic, member
 
 
@@ -89,10 +89,10 @@ async def test_a_group_is_shared_with_members_of_earlier_releases(
         await old.start()
     new = await log.join(topic, topic)
     if not is_old_leader:
-        await until(lambda: len(new.assignment) == 4, new)
+        await poll_members_until(lambda: len(new.assignment) == 4, new)
         await old.start()
     try:
-        await until(lambda: len(new.assignment) == len(old.assignment()) == 2, new)
+        await poll_members_until(lambda: len(new.assignment) == len(old.assignment()) == 2, new)
         assert new.assignment | {tp.partition for tp in old.assignment()} == {0, 1, 2, 3}
     finally:
         await old.stop()

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, until
+from tests.log.conformance.cluster import SECONDS, poll_members_until
 from tests.log.kafka.refuser import Api, Code
 from tests.providers.proxy import Link
 
@@ -48,9 +48,9 @@ class Group:
     async def pair(self):
         """The leader of two members, its link, and the link of the other."""
         leader, link = await self.join()
-        await until(lambda: leader.assignment == BOTH, leader)
+        await poll_members_until(lambda: leader.assignment == BOTH, leader)
         other, other_link = await self.join()
-        await until(lambda: len(leader.assignment) == len(other.assignment) == 1, leader, other)
+        await poll_members_until(lambda: len(leader.assignment) == len(other.assignment) == 1, leader, other)
         return leader, link, other_link
 
     async def until_at_most(self, members):
@@ -91,9 +91,9 @@ async def test_a_missing_owner_is_awaited_for_a_while_after_an_outage(group, api
     await asyncio.sleep(SESSION_SECONDS + 2)  # the length of the outage
     await group.until_at_most(members_left)
     link.is_up.set()
-    await until(lambda: member.duties.is_alone, member)
+    await poll_members_until(lambda: member.duties.is_alone, member)
     assert member.assignment == before
-    await until(lambda: member.assignment == BOTH, member)
+    await poll_members_until(lambda: member.assignment == BOTH, member)
     await committing
 
 
@@ -101,7 +101,7 @@ async def test_a_long_wait_for_a_vanished_member_is_no_outage(group):
     member, _, other_link = await group.pair()
     other_link.fails_at = request_of(Api.HEARTBEAT)
     member.announce(NEWS)
-    await until(lambda: member.duties.is_alone, member)
+    await poll_members_until(lambda: member.duties.is_alone, member)
     assert member.assignment == BOTH
     assert member.is_in_contact
 
@@ -115,15 +115,15 @@ async def test_an_assignment_that_arrives_after_the_session_is_no_contact(group)
     await group.until_at_most(0)
     link.passes_requests.clear()
     link.is_up.set()
-    await until(lambda: member.assignment == BOTH, member)
+    await poll_members_until(lambda: member.assignment == BOTH, member)
     assert not member.is_in_contact
     link.passes_requests.set()
-    await until(lambda: member.is_in_contact, member)
+    await poll_members_until(lambda: member.is_in_contact, member)
 
 
 async def test_a_heartbeat_that_is_answered_after_the_session_is_no_contact(group):
     member, link = await group.join(session_seconds=3)
-    await until(lambda: member.is_in_contact, member)
+    await poll_members_until(lambda: member.is_in_contact, member)
     link.fails_at = request_of(Api.HEARTBEAT)
     await asyncio.wait_for(link.has_failed.wait(), SECONDS)
     await group.until_at_most(0)
@@ -132,12 +132,12 @@ async def test_a_heartbeat_that_is_answered_after_the_session_is_no_contact(grou
     await asyncio.wait_for(link.has_failed.wait(), SECONDS)  # the next heartbeat follows the late response
     assert not member.is_in_contact
     link.restore()
-    await until(lambda: member.is_in_contact, member)
+    await poll_members_until(lambda: member.is_in_contact, member)
 
 
 async def test_a_commit_that_is_refused_to_an_unknown_member_ends_the_contact(group, refuser):
     member, link = await group.join()
-    await until(lambda: member.is_in_contact, member)
+    await poll_members_until(lambda: member.is_in_contact, member)
     link.fails_at = request_of(Api.HEARTBEAT)
     await asyncio.wait_for(link.has_failed.wait(), SECONDS)
     refuser.refuse(Api.OFFSET_COMMIT, Code.UNKNOWN_MEMBER_ID, group=group.name)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.log.conformance.cluster import KafkaCluster
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 from tests.roles.observer.stage import HASTY, PARTITIONS, START, Seen, Stage
 
 from tidelog.log.topics import Topics
@@ -51,14 +51,14 @@ async def test_events_are_delivered_again_after_a_crash_before_the_commit(
     async with asyncio.timeout(BOUND):
         first = await child(stage, kafka_address, journal, "40")
         try:
-            await eventually(lambda: {"0-40", "1-40"} <= set(noted(journal)))
+            await until(lambda: {"0-40", "1-40"} <= set(noted(journal)))
         finally:
             first.kill()
             await first.wait()
         before = len(noted(journal))
         second = await child(stage, kafka_address, journal)
         try:
-            await eventually(lambda: len(set(noted(journal))) == PARTITIONS * 100)
+            await until(lambda: len(set(noted(journal))) == PARTITIONS * 100)
             second.terminate()
             assert await second.wait() == 0
         finally:
@@ -81,13 +81,13 @@ async def test_a_rebalance_during_delivery_loses_no_events(stage: Stage) -> None
         async with stage.observing(two.handler(), settings=HASTY, share=1):
             for events in stage.partitions:
                 await events.enqueued(300)
-            await eventually(lambda: len({*one.keys(), *two.keys()}) == PARTITIONS * 600)
-            await eventually(lambda: len(first.assignment) == 1)
+            await until(lambda: len({*one.keys(), *two.keys()}) == PARTITIONS * 600)
+            await until(lambda: len(first.assignment) == 1)
             assert two.keys()
-        await eventually(lambda: len(first.assignment) == PARTITIONS)
+        await until(lambda: len(first.assignment) == PARTITIONS)
         await stage.partitions[0].enqueued(1)
         await stage.partitions[1].enqueued(1)
-        await eventually(lambda: len({*one.keys(), *two.keys()}) == PARTITIONS * 601)
+        await until(lambda: len({*one.keys(), *two.keys()}) == PARTITIONS * 601)
     assert await stage.committed() == {p: await stage.end(p) for p in range(PARTITIONS)}
 
 
@@ -96,8 +96,8 @@ async def test_a_failing_event_becomes_a_dead_letter_and_is_redriven(stage: Stag
     await stage.partitions[0].enqueued(3)
     poison = seen.handler(failing=lambda context: context.sequence == 1 and not context.is_redrive)
     async with stage.observing(poison) as observer:
-        await eventually(lambda: seen.has("0-2") and observer.counters.dead_lettered == 1)
+        await until(lambda: seen.has("0-2") and observer.counters.dead_lettered == 1)
         assert [letter.sequence for letter in await stage.open_letters()] == [1]
         assert await request_redrive(stage.log, stage.topics, "watch", actor="ann", at=START) == 1
-        await eventually(lambda: seen.contexts[-1].is_redrive)
+        await until(lambda: seen.contexts[-1].is_redrive)
     assert await stage.open_letters() == []

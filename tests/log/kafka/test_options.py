@@ -13,7 +13,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, read_to_end, record, until, values
+from tests.log.conformance.cluster import SECONDS, poll_members_until, read_to_end, record, values
 from tests.projections.story import Story, batch_of
 from tests.providers.kafka_broker import JavaBroker
 from tests.providers.kafka_secured import SecuredListener, make_token
@@ -79,7 +79,7 @@ async def test_all_clients_use_tls_and_sasl(
         await (await log.writer(topic)).append([record(topic, "written")], timeout=SECONDS)
         assert values(await read_to_end(log, topic)) == ["produced", "written"]
         member = await log.join(topic, topic)
-        await until(lambda: member.assignment == {0}, member)
+        await poll_members_until(lambda: member.assignment == {0}, member)
 
 
 @pytest.mark.long

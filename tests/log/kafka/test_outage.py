@@ -12,10 +12,10 @@ import pytest
 from tests.log.conformance.cluster import (
     SECONDS,
     KafkaCluster,
+    poll_members_until,
     read_count,
     read_to_end,
     record,
-    until,
     values,
 )
 from tests.providers.kafka_broker import Broker
@@ -47,7 +47,7 @@ async def test_every_call_ends_while_the_broker_does_not_respond(
     log = await shaky_cluster.connect()
     writer, producer, reader = await log.writer(topic), await log.producer(), await log.reader({tp: 0})
     member = await log.join(topic, topic)
-    await until(lambda: member.assignment == {0}, member)
+    await poll_members_until(lambda: member.assignment == {0}, member)
     await writer.append([record(topic, "one")], timeout=SECONDS)
     await producer.append([record(topic, "two")], timeout=SECONDS)
     assert values(await read_count(reader, 2)) == ["one", "two"]

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
-from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, until
+from tests.log.conformance.cluster import SECONDS, append, poll_members_until, read_to_end, record
 from tests.log.kafka.test_broker_errors import until_applied
 from tests.providers.kafka_quotas import set_quotas
 
@@ -122,7 +122,7 @@ async def test_the_client_id_of_all_connections(cluster, kafka_address, monkeypa
         await (await log.writer(topic)).append([record(topic, "written")], timeout=SECONDS)
         await read_to_end(log, topic)
         member = await log.join(topic, topic)
-        await until(lambda: member.assignment == {0}, member)
+        await poll_members_until(lambda: member.assignment == {0}, member)
     if chosen:
         assert sent == {chosen}
     else:

@@ -8,9 +8,10 @@ import pytest
 from aiokafka.conn import AIOKafkaConnection
 from tests.at_work import at_work
 from tests.core.playing import enqueue
-from tests.inspection.test_replaced_topics import until
+from tests.inspection.test_replaced_topics import until_answer
 from tests.log.kafka.refuser import Api, Code
-from tests.roles.engine.house import House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import House
 from tests.roles.observer.stage import START, Seen, Stage
 
 from tidelog.log.port import LogUnavailable
@@ -30,13 +31,13 @@ async def stop_behind(stage, seen, start):
     """Let the observer deliver two events and stop. Three more events wait for it."""
     async with stage.observing(seen.handler(), start=start):
         await stage.partitions[0].enqueued(2)
-        await eventually(lambda: len(seen) == 2)
+        await until(lambda: len(seen) == 2)
     await stage.partitions[0].enqueued(3)
 
 
 async def check_delivery(stage, seen):
     await stage.partitions[0].enqueued(1)
-    await eventually(lambda: seen.has("0-5"))
+    await until(lambda: seen.has("0-5"))
     assert seen.keys() == [f"0-{number}" for number in range(6)]
 
 
@@ -54,7 +55,7 @@ async def test_an_observer_without_access_says_so_and_resumes_when_it_has_access
     await stop_behind(stage, seen := Seen(), "now")
     refuser.refuse(Api.OFFSET_FETCH, Code.GROUP_AUTHORIZATION_FAILED, float("inf"), group="observer-watch")
     async with stage.observing(seen.handler(), start="now", share=0):
-        await eventually(lambda: "denied access" in caplog.text)
+        await until(lambda: "denied access" in caplog.text)
         refuser.times = 0
         await check_delivery(stage, seen)
 
@@ -73,11 +74,9 @@ async def test_a_redrive_is_not_repeated(stage, refuser):
         await stage.partitions[0].enqueued(1)
         refuser.refuse(Api.OFFSET_FETCH, LOADING, times=6, group=stage.topics.redrive_group("watch"))
         async with stage.observing(handler) as observer:
-            await eventually(lambda observer=observer: observer.counters.dead_lettered == 1)
+            await until(lambda observer=observer: observer.counters.dead_lettered == 1)
             assert await request_redrive(stage.log, stage.topics, "watch", actor="ann", at=START) == 1
-            await eventually(
-                lambda n=number: seen.contexts[-1].is_redrive and seen.contexts[-1].sequence == n
-            )
+            await until(lambda n=number: seen.contexts[-1].is_redrive and seen.contexts[-1].sequence == n)
         assert refuser.times == 0
     assert [context.sequence for context in seen.contexts if context.is_redrive] == [0, 1]
     assert await stage.open_letters() == []
@@ -94,9 +93,9 @@ async def test_an_engine_and_a_projector_continue(cluster, refuser, postgres_dsn
         house.running(),
         at_work(Projector(await cluster.connect(), house.topics, tables)),
     ):
-        await eventually(lambda: refuser.times == 0)
+        await until(lambda: refuser.times == 0)
         await house.ask(enqueue("q/a", command_id="1"))
-        await until(lambda: tables.read(lambda db: db.fetch("SELECT FROM tidelog.jobs")), bool)
+        await until_answer(lambda: tables.read(lambda db: db.fetch("SELECT FROM tidelog.jobs")), bool)
 
 
 async def test_groups_are_not_listed_while_some_have_no_coordinator(stage, monkeypatch):

@@ -8,7 +8,7 @@ import logging
 import pytest
 from aiokafka import AIOKafkaConsumer
 from aiokafka.errors import KafkaConnectionError
-from tests.log.conformance.cluster import KafkaCluster, read_count, record, until, values
+from tests.log.conformance.cluster import KafkaCluster, poll_members_until, read_count, record, values
 from tests.log.kafka.second_broker import SecondBroker
 from tests.providers.ports import free_ports
 
@@ -25,7 +25,7 @@ async def test_every_client_follows_to_the_new_leader(
     tp = TopicPartition(topic, 0)
     producer, writer, reader = await log.producer(), await log.writer(topic), await log.reader({tp: 0})
     member = await log.join(topic, topic)
-    await until(lambda: member.assignment == {0}, member)
+    await poll_members_until(lambda: member.assignment == {0}, member)
 
     async def use_every_client(offset: int) -> None:
         # Shorter than the request timeout, as callers' timeouts are.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, until, values
+from tests.log.conformance.cluster import SECONDS, append, poll_members_until, read_to_end, record, values
 from tests.log.postgres.test_order import APPEND_WITH_GAPS
 
 from tidelog.log.port import Cleanup, LogError, TopicSpec
@@ -78,7 +78,7 @@ async def test_a_tombstone_stays_until_sql_has_compacted_its_key(log):
 async def test_cleaning_spares_the_writers_and_members_that_are_alive(log):
     await log.create_topics([TopicSpec("events", 1)])
     writer, member = await log.writer("engine"), await log.join("group", "events")
-    await until(lambda: member.assignment, member)
+    await poll_members_until(lambda: member.assignment, member)
     await log.session.fetch("UPDATE tidelog_log.writers SET used_at = used_at - interval '6 days'")
     await log.session.fetch("SELECT tidelog_log.renew_member(id, 'quiet', 50) FROM tidelog_log.groups")
     await log.clean()
@@ -90,7 +90,7 @@ async def test_cleaning_spares_the_writers_and_members_that_are_alive(log):
 async def test_a_member_that_leaves_spares_the_other_members_and_groups(log):
     await log.create_topics([TopicSpec("events", 1)])
     members = [await log.join(name, "events") for name in ("a", "b")]
-    await until(lambda: all(each.assignment for each in members), *members)
+    await poll_members_until(lambda: all(each.assignment for each in members), *members)
     # These members send no further heartbeat, which would bring back a deleted row.
     await log.session.fetch("SELECT tidelog_log.renew_member(id, name, 50) FROM tidelog_log.groups")
     await members[0].close()

@@ -9,9 +9,10 @@ from contextlib import suppress
 import asyncpg
 import psycopg
 import pytest
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
 from tests.log.conformance.cluster import append, read_to_end, record, values
 from tests.providers.postgres_pair import running_pair
+from tests.providers.waiting import wait_until
 
 from tidelog.log.port import LogUnavailable, OutcomeUnknown, TopicSpec
 from tidelog.log.postgres.log import PostgresLog

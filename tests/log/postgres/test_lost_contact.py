@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, PostgresCluster, until
+from tests.log.conformance.cluster import SECONDS, PostgresCluster, poll_members_until
 from tests.providers.proxy import Link
 
 from tidelog.log.address import open_log
@@ -57,12 +57,12 @@ async def test_a_missing_owner_is_awaited_for_a_while_after_an_outage(group, sta
     if statement == b"COMMIT":  # the new assignment arrives after the member has expired
         link.passes_requests.clear()
         link.is_up.set()
-        await until(lambda: member.assignment, member)
+        await poll_members_until(lambda: member.assignment, member)
         assert not member.is_in_contact
     link.restore()
-    await until(lambda: member.assignment and member.is_in_contact, member)
+    await poll_members_until(lambda: member.assignment and member.is_in_contact, member)
     assert len(member.assignment) == 1
-    await until(lambda: member.assignment == BOTH, member)
+    await poll_members_until(lambda: member.assignment == BOTH, member)
 
 
 async def test_an_owner_that_had_expired_before_a_slow_rebalance_is_not_awaited(group):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import uuid4
@@ -14,6 +14,7 @@ import orjson
 import pytest
 from tests.at_work import at_work
 from tests.log.conformance.cluster import LOGS, SECONDS, Cluster, fold, read_count, read_to_end
+from tests.providers.waiting import until
 
 from tidelog.core.replay import START
 from tidelog.core.state.retention import Retention
@@ -49,13 +50,6 @@ class Clock:
 
     def advance(self, seconds: float) -> None:
         self.now = Instant(self.now + round(seconds * SECOND))
-
-
-async def eventually(condition: Callable[[], bool]) -> None:
-    """Wait until the condition is true."""
-    async with asyncio.timeout(SECONDS):
-        while not condition():  # noqa: ASYNC110  a condition has no event to wait for
-            await asyncio.sleep(0.005)
 
 
 def running_tasks() -> set[asyncio.Task[object]]:
@@ -121,7 +115,7 @@ class House:
         """Run an engine. The block starts when it serves all partitions."""
         engine = await self.engine(log, settings=settings, processor_settings=processor_settings)
         async with at_work(engine):
-            await eventually(lambda: len(engine.serving) == self.partitions)
+            await until(lambda: len(engine.serving) == self.partitions)
             yield engine
 
     def processor(self, log: Log, partition: int = 0) -> Processor:

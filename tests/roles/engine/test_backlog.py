@@ -10,8 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 from tests.core.playing import cancel, claim, enqueue, pause, report, success
+from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog
-from tests.roles.engine.house import FAST_PROCESSOR, eventually, on_every_log
+from tests.roles.engine.house import FAST_PROCESSOR, on_every_log
 
 from tidelog import App, NewJob, Settings, running
 from tidelog.admin.doctor.engines import check_owners
@@ -136,7 +137,7 @@ async def test_partitions_share_one_budget_for_the_jobs_that_are_not_written(wid
             for queue in queues:
                 await add_large_jobs(house, [f"{queue}/{number}"])
         assert min(len(state.jobs) for state in engine.states) > 0
-        await eventually(lambda: whole_bytes() < 500_000)
+        await until(lambda: whole_bytes() < 500_000)
         grants = await house.ask(claim("a", "w", command_id="claim"))
     assert grants["jobs"][0]["payload"] == PAYLOAD
 
@@ -170,7 +171,7 @@ async def test_a_backlog_that_fills_the_memory_is_named_until_it_is_cancelled(ho
     async with house.running():
         await house.ask(enqueue("other/a", command_id="other"))
         await house.send(*(enqueue(one) for one in IDS))
-        await eventually(lambda: "unfinished jobs" in caplog.text)
+        await until(lambda: "unfinished jobs" in caplog.text)
         await house.ask(pause("q", command_id="pause"))
         [finding] = await warnings_of_doctor(house, 1)
         assert "of memory, with about 61 unfinished jobs, 60 of them in the queue q" in finding.message

@@ -16,8 +16,9 @@ from aiokafka import AIOKafkaProducer
 from tests.at_work import at_work
 from tests.core.playing import cancel, enqueue
 from tests.log.conformance.cluster import SECONDS, read_to_end
+from tests.providers.waiting import until
 from tests.roles.engine.faults import fail_writes
-from tests.roles.engine.house import FAST, REPLY_PARTITIONS, House, eventually, on_every_log
+from tests.roles.engine.house import FAST, REPLY_PARTITIONS, House, on_every_log
 
 from tidelog.admin.doctor.engines import judge_standbys
 from tidelog.log.port import Copies, LogError, LogUnavailable, NewRecord, TopicPartition
@@ -100,7 +101,7 @@ async def test_a_standby_takes_over_without_reading_the_ended_jobs_again(house, 
     owning = asyncio.create_task(owner.run(stop_owner))
     await end_jobs(house, "early")
     async with engine_on(house, tmp_path / "standby") as standby:
-        await eventually(lambda: not standby.is_warming)
+        await until(lambda: not standby.is_warming)
         await end_jobs(house, "late")
         assert (owner.serving, standby.serving, standby.is_ready) == ({0}, set(), True)
         begins.clear()
@@ -115,14 +116,14 @@ async def test_a_standby_takes_over_without_reading_the_ended_jobs_again(house, 
 async def test_the_owner_serves_until_an_engine_with_an_empty_disk_has_copied(wide_house, tmp_path, may_copy):
     house = wide_house
     async with engine_on(house, tmp_path / "a") as owner:
-        await eventually(lambda: len(owner.serving) == 4)
+        await until(lambda: len(owner.serving) == 4)
         may_copy.clear()
         async with engine_on(house, tmp_path / "b") as new:
-            await eventually(lambda: new.is_at_work and len(stores(house, tmp_path / "b")) == 4)
+            await until(lambda: new.is_at_work and len(stores(house, tmp_path / "b")) == 4)
             await end_jobs(house, "meanwhile")
             assert (len(owner.serving), new.serving, new.is_ready, new.is_warming) == (4, set(), False, True)
             may_copy.set()
-            await eventually(lambda: len(owner.serving) == len(new.serving) == 2 and new.is_ready)
+            await until(lambda: len(owner.serving) == len(new.serving) == 2 and new.is_ready)
             assert await result_of(house, "meanwhile") == "Cancelled"
             assert owner.counters.failures == new.counters.failures == 0
 
@@ -130,9 +131,9 @@ async def test_the_owner_serves_until_an_engine_with_an_empty_disk_has_copied(wi
 async def test_with_the_setting_off_an_engine_has_only_its_own_partitions_on_disk(wide_house, tmp_path):
     house = wide_house
     async with engine_on(house, tmp_path / "a", keeps_copies=False) as first:
-        await eventually(lambda: len(first.serving) == 4)
+        await until(lambda: len(first.serving) == 4)
         async with engine_on(house, tmp_path / "b", keeps_copies=False) as second:
-            await eventually(lambda: len(second.serving) == 2 and not second.is_warming)
+            await until(lambda: len(second.serving) == 2 and not second.is_warming)
             assert stores(house, tmp_path / "b") == second.serving
 
 
@@ -142,8 +143,8 @@ async def test_one_of_many_engines_keeps_two_shares(cluster, tmp_path):
         for name in "abcd":
             engine = engine_on(house, tmp_path / name, settings=replace(FAST, copy_interval=15))
             engines.append(await stack.enter_async_context(engine))
-            await eventually(lambda: engines[-1].is_ready and not engines[-1].is_warming)
-        await eventually(lambda: [len(engine.serving) for engine in engines] == [2] * 4)
+            await until(lambda: engines[-1].is_ready and not engines[-1].is_warming)
+        await until(lambda: [len(engine.serving) for engine in engines] == [2] * 4)
         assert len(stores(house, tmp_path / "d")) <= 6
 
 
@@ -151,7 +152,7 @@ async def test_engines_that_share_a_folder_do_not_take_each_others_stores(house,
     async with engine_on(house, tmp_path):
         await end_jobs(house, "early")
     async with engine_on(house, tmp_path) as a, engine_on(house, tmp_path) as b:
-        await eventually(lambda: not a.is_warming and not b.is_warming)
+        await until(lambda: not a.is_warming and not b.is_warming)
         assert await result_of(house, "early") == "Cancelled"
     assert begins.count(None) == 2, "the first engine, and the second store in the folder"
 
@@ -239,7 +240,7 @@ async def test_a_copy_lacks_the_entries_of_an_aborted_transaction(house, tmp_pat
     ]
     async with open_transaction(house, records):
         copying = asyncio.create_task(copy_into(house, tmp_path))
-        await eventually(lambda: bool(stores(house, tmp_path)))
+        await until(lambda: bool(stores(house, tmp_path)))
         await (await house.log.writer(house.topics.transactional_id(0))).close()
         await copying
     async with engine_on(house, tmp_path):
@@ -295,7 +296,7 @@ async def test_an_owner_whose_store_is_lost_leaves_its_partition_to_the_standby(
     async with engine_on(house, tmp_path / "a", settings=IMPATIENT) as owner:
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming)
+            await until(lambda: not standby.is_warming)
 
             async def slow_from_the_start(*arguments, begin):
                 if begin is None:
@@ -324,11 +325,11 @@ async def test_an_owner_that_has_just_begun_to_read_keeps_its_partition(house, t
 
     monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_waits)
     async with engine_on(house, tmp_path / "a", settings=replace(FAST, cold=HOUR)) as owner:
-        await eventually(reading.is_set)
+        await until(reading.is_set)
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming)
+            await until(lambda: not standby.is_warming)
             may_read.set()
-            await eventually(lambda: owner.serving | standby.serving == {0})
+            await until(lambda: owner.serving | standby.serving == {0})
             assert (owner.serving, standby.counters.takeovers) == ({0}, 0)
 
 
@@ -339,10 +340,10 @@ async def test_a_damaged_copy_is_read_again(house, tmp_path, monkeypatch, begins
         await owning.enter_async_context(engine_on(house, tmp_path / "a"))
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming)
+            await until(lambda: not standby.is_warming)
             begins.clear()
             damage.touch()
-            await eventually(lambda: None in begins)
+            await until(lambda: None in begins)
             await owning.aclose()
             assert await result_of(house, "early") == "Cancelled"
     assert "no recent copy of partition 0" in caplog.text
@@ -372,13 +373,11 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
     async with engine_on(house, tmp_path / "a") as owner:
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(
-                lambda: not standby.is_warming and len(standby.serving) == len(owner.serving) == 1
-            )
+            await until(lambda: not standby.is_warming and len(standby.serving) == len(owner.serving) == 1)
             free = 100
             await until_doctor_says(f"no other engine has a recent copy of partition {min(owner.serving)}")
-            await eventually(lambda: "MB are free on the disk of" in caplog.text)
-            await eventually(lambda: stores(house, tmp_path / "b") == standby.serving)
+            await until(lambda: "MB are free on the disk of" in caplog.text)
+            await until(lambda: stores(house, tmp_path / "b") == standby.serving)
             gauges = list(EngineMetrics(standby).read())
             assert (DISK_FREE, (), 100) in gauges
             assert (DISK_SIZE, (), 2**40) in gauges
@@ -390,12 +389,12 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
 async def test_a_copy_from_before_a_restart_gives_way_too(cluster, tmp_path, monkeypatch):
     house, folder = await House.build(cluster, partitions=2), tmp_path / "b"
     async with engine_on(house, tmp_path / "a") as other:
-        await eventually(lambda: len(other.serving) == 2)
+        await until(lambda: len(other.serving) == 2)
         for partition in range(2):
             await copy_into(house, folder, partition)
         monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
         async with engine_on(house, folder) as again:
-            await eventually(lambda: len(again.serving) == 1 and stores(house, folder) == again.serving)
+            await until(lambda: len(again.serving) == 1 and stores(house, folder) == again.serving)
 
 
 async def test_a_copy_that_is_read_again_does_not_count_as_ready(house, tmp_path, monkeypatch):
@@ -413,12 +412,12 @@ async def test_a_copy_that_is_read_again_does_not_count_as_ready(house, tmp_path
     async with engine_on(house, tmp_path / "a"):
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b") as standby:
-            await eventually(lambda: not standby.is_warming)
+            await until(lambda: not standby.is_warming)
             assert await ready_engines() == 2
             monkeypatch.setattr(Replica, "_is_usable", AsyncMock(return_value=False))
             monkeypatch.setattr("tidelog.inspection.state_reader.scan", never_ends)
             await end_jobs(house, "late")
-            await eventually(reading.is_set)
+            await until(reading.is_set)
             async with asyncio.timeout(RECENT_SECONDS / 2):  # after that, any copy is too old
                 while await ready_engines() == 2:  # noqa: ASYNC110  the log has no event to wait for
                     await asyncio.sleep(0.01)
@@ -435,7 +434,7 @@ async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
         house.topics.engine_group, house.topics.commands, Copies(frozenset({0}))
     )
     async with engine_on(house, tmp_path) as engine:
-        await eventually(lambda: not engine.is_warming)
+        await until(lambda: not engine.is_warming)
         await dead.close()
         assert await result_of(house, "early") == "Cancelled"
     assert begins.count(None) == 1
@@ -462,7 +461,7 @@ async def test_an_owner_whose_store_is_far_behind_leaves_its_partition_to_a_read
 
     monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_is_slow)
     async with engine_on(house, tmp_path / "behind", settings=IMPATIENT):
-        await eventually(reading.is_set)
+        await until(reading.is_set)
         async with engine_on(house, tmp_path / "recent"):
             assert await result_of(house, 3) == "Cancelled"
 
@@ -480,7 +479,7 @@ async def test_a_copy_that_takes_longer_than_the_tombstones_last_is_reported(
     async with engine_on(house, tmp_path / "a"):
         await end_jobs(house, "early")
         async with engine_on(house, tmp_path / "b"):
-            await eventually(lambda: "36 minutes behind when the read ended" in caplog.text)
+            await until(lambda: "36 minutes behind when the read ended" in caplog.text)
 
 
 @pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
@@ -549,14 +548,14 @@ async def test_an_engine_that_gets_nothing_at_first_keeps_its_old_stores(house, 
     monkeypatch.setattr("tidelog.roles.engine.reserve._UNUSED_SECONDS", 0.0)
     monkeypatch.setattr("tests.log.memory.store.share_out", lambda _, members, __: share_out([], members, {}))
     async with engine_on(house, tmp_path) as engine:
-        await eventually(lambda: engine.is_ready)
+        await until(lambda: engine.is_ready)
     assert stores(house, tmp_path) == {0}
 
 
 async def test_small_copies_are_kept_on_a_disk_with_little_room(wide_house, tmp_path, monkeypatch):
     monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100 * 2**20, 2**40))
     async with engine_on(wide_house, tmp_path / "a") as a, engine_on(wide_house, tmp_path / "b") as b:
-        await eventually(lambda: len(a.serving) == len(b.serving) == 2 and not b.is_warming)
+        await until(lambda: len(a.serving) == len(b.serving) == 2 and not b.is_warming)
         assert len(stores(wide_house, tmp_path / "b")) == 4
 
 
@@ -572,7 +571,7 @@ async def test_copies_wait_while_the_event_loop_is_busy(house, tmp_path, monkeyp
         monkeypatch.setattr("tidelog.roles.engine.cpu_share.thread_time", thread_time)
         monkeypatch.setattr("tidelog.roles.engine.cpu_share._LOOK_SECONDS", 1e-9)
         async with engine_on(house, tmp_path) as standby:
-            await eventually(lambda: len(looks) > 100)
+            await until(lambda: len(looks) > 100)
             assert standby.is_warming
             is_busy = False
-            await eventually(lambda: not standby.is_warming)
+            await until(lambda: not standby.is_warming)

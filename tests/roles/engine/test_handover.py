@@ -10,7 +10,8 @@ import pytest
 from tests.at_work import at_work
 from tests.core.playing import enqueue
 from tests.log.conformance.cluster import SECONDS
-from tests.roles.engine.house import House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import House
 
 from tidelog.core.changelog import restore
 from tidelog.log.port import NewRecord
@@ -51,13 +52,13 @@ async def test_small_partitions_are_served_while_backlogs_are_restored_in_turn(c
     monkeypatch.setattr("tidelog.roles.engine.takeover.restore", slow_restore)
     async with at_work(engine := await house.engine()):
         try:
-            await eventually(lambda: bool(begun))
+            await until(lambda: bool(begun))
             has_begun.set()
-            await eventually(lambda: engine.serving == {2, 3})
+            await until(lambda: engine.serving == {2, 3})
             assert (len(begun), gc.isenabled()) == (1, False)
         finally:
             may_end.set()
-        await eventually(lambda: len(engine.serving) == 4)
+        await until(lambda: len(engine.serving) == 4)
     assert gc.isenabled()
 
 
@@ -67,9 +68,9 @@ async def test_an_engine_that_joins_gets_the_partition_without_a_backlog(cluster
     await add_backlog(house, 0, 60_000)
     first, second = [replace(await house.engine(), store=tmp_path / name) for name in "ab"]
     async with at_work(first):
-        await eventually(lambda: first.serving == {0, 1})
+        await until(lambda: first.serving == {0, 1})
         async with at_work(second):
-            await eventually(lambda: not second.is_warming and second.is_ready)
-            await eventually(lambda: (first.serving, second.serving) == ({0}, {1}))
+            await until(lambda: not second.is_warming and second.is_ready)
+            await until(lambda: (first.serving, second.serving) == ({0}, {1}))
             (group,) = await house.log.groups(house.topics.engine_group)
             assert [member.copies.backlogs for member in group.members] == [{0}, {0}]

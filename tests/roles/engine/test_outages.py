@@ -10,7 +10,8 @@ import pytest
 from tests.at_work import at_work
 from tests.log.conformance.cluster import SECONDS, KafkaCluster
 from tests.providers.proxy import Link
-from tests.roles.engine.house import FAST, House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import FAST, House
 
 from tidelog.log.address import open_log
 from tidelog.log.postgres.member import MEMBER_SECONDS
@@ -37,8 +38,8 @@ class Site:
             self.stack.callback(link.is_up.set)
             self.engines.append(engine)
             self.links.append(link)
-            await eventually(lambda: self.engines[-1].is_ready and not self.engines[-1].is_warming)
-        await eventually(lambda: list(map(len, self.shares())) == [6 // count] * count)
+            await until(lambda: self.engines[-1].is_ready and not self.engines[-1].is_warming)
+        await until(lambda: list(map(len, self.shares())) == [6 // count] * count)
 
     def shares(self):
         return [engine.serving for engine in self.engines]
@@ -94,7 +95,7 @@ async def test_after_an_outage_each_engine_has_its_own_partitions_again(site, is
     for link in site.links:
         link.is_up.set()
     await site.until_members(lambda members: [len(member.partitions) for member in members] == [2] * 3)
-    await eventually(lambda: all(engine.is_at_work for engine in site.engines) & is_as_before())
+    await until(lambda: all(engine.is_at_work for engine in site.engines) & is_as_before())
     assert served == before
 
 
@@ -118,7 +119,7 @@ async def test_an_engine_that_does_not_return_from_an_outage_is_replaced(site):
     await site.start(2)
     await site.outage()
     site.links[0].is_up.set()
-    await eventually(lambda: len(site.engines[0].serving) == 6)
+    await until(lambda: len(site.engines[0].serving) == 6)
 
 
 @on_real_logs
@@ -127,11 +128,11 @@ async def test_an_engine_that_is_cut_off_takes_nothing_over_until_the_group_answ
     (stayed, cut_off), link = site.engines, site.links[1]
     before = cut_off.counters.takeovers
     link.is_up.clear()
-    await eventually(lambda: len(stayed.serving) == 6 and not cut_off.serving)
-    await eventually(lambda: cut_off.counters.takeovers > before or "its consumer group again" in caplog.text)
+    await until(lambda: len(stayed.serving) == 6 and not cut_off.serving)
+    await until(lambda: cut_off.counters.takeovers > before or "its consumer group again" in caplog.text)
     assert cut_off.counters.takeovers == before
     link.is_up.set()
-    await eventually(lambda: list(map(len, site.shares())) == [3, 3])
+    await until(lambda: list(map(len, site.shares())) == [3, 3])
 
 
 @pytest.mark.long
@@ -142,7 +143,7 @@ async def test_no_partition_moves_when_the_broker_is_restarted(own_kafka, tmp_pa
         await site.start(3, is_direct=True)
         before = site.shares()
         await asyncio.to_thread(own_kafka.kill)
-        await eventually(lambda: not any(site.shares()))
+        await until(lambda: not any(site.shares()))
         await asyncio.to_thread(own_kafka.start)
-        await eventually(lambda: sum(map(len, site.shares())) == 6)
+        await until(lambda: sum(map(len, site.shares())) == 6)
         assert site.shares() == before

@@ -11,8 +11,9 @@ import pytest
 from tests.at_work import at_work
 from tests.core.playing import cancel, claim, enqueue, pause, time_of
 from tests.log.conformance.cluster import SECONDS, Cluster
+from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, Held, once
-from tests.roles.engine.house import FAST, FAST_PROCESSOR, House, eventually, on_every_log, running_tasks
+from tests.roles.engine.house import FAST, FAST_PROCESSOR, House, on_every_log, running_tasks
 
 from tidelog.log.port import Fenced, Isolation, Log, NewRecord, Reader, Record, TopicPartition, join_commands
 from tidelog.roles.engine import ProcessorSettings
@@ -60,7 +61,7 @@ class HeldLog(FaultyLog):
             await self.held.reached.wait()
 
     async def until_decided(self, count: int) -> None:
-        await eventually(lambda: self.decided >= count)
+        await until(lambda: self.decided >= count)
 
 
 async def held_log(house: House, then: Fault | None = None) -> HeldLog:
@@ -145,7 +146,7 @@ async def test_an_engine_that_stops_commits_both_batches(house: House) -> None:
     task = asyncio.create_task(engine.run(stop))
     await decide_during_commit(house, log)
     stop.set()
-    await eventually(lambda: log.returned == log.reads)
+    await until(lambda: log.returned == log.reads)
     log.held.release.set()
     async with asyncio.timeout(SECONDS):
         await task
@@ -187,7 +188,7 @@ async def test_timers_fire_during_a_commit(house: House) -> None:
         await log.until_held()
         house.clock.advance(5)
         reads = log.reads
-        await eventually(lambda: log.reads >= reads + 2)
+        await until(lambda: log.reads >= reads + 2)
         house.clock.advance(1)
         log.held.release.set()
         await house.until_step("lease_expired q/a")
@@ -284,7 +285,7 @@ async def test_an_idle_partition_writes_nothing(house: House, cluster: Cluster) 
         house.clock.advance(3_600)
         await house.ask(claim("q", "w", command_id="2"))
         await house.send(claim("q", "w", wait_seconds=5, command_id="3"))
-        await eventually(lambda: engine.states[0].parking.next_number == 1)
+        await until(lambda: engine.states[0].parking.next_number == 1)
         await asyncio.sleep(0.5)
         assert engine.counters.stalled == 0, "being idle is not a hang"
         hello, *commands = transactions.seen

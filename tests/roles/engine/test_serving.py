@@ -8,7 +8,8 @@ import orjson
 import pytest
 from tests.core.playing import cancel, claim, enqueue, pause, report, success, time_of
 from tests.log.conformance.cluster import SECONDS, Cluster, read_to_end
-from tests.roles.engine.house import CLIENT_ID, REPLY_PARTITIONS, Clock, House, eventually, running_tasks
+from tests.providers.waiting import until
+from tests.roles.engine.house import CLIENT_ID, REPLY_PARTITIONS, Clock, House, running_tasks
 
 from tidelog.log.port import Cleanup, TopicSpec
 from tidelog.roles.engine import EngineError, ProcessorSettings
@@ -129,7 +130,7 @@ async def test_an_engine_leaves_no_task_behind(house: House, is_cancelled: bool)
     engine = await house.engine()
     stop = asyncio.Event()
     task = asyncio.create_task(engine.run(stop))
-    await eventually(lambda: engine.serving == {0})
+    await until(lambda: engine.serving == {0})
     if is_cancelled:
         task.cancel()
     else:
@@ -172,9 +173,9 @@ async def test_an_idle_partition_sleeps_until_a_command_or_a_stop(house, monkeyp
     log.reader = impatient_reader
     settings = ProcessorSettings(idle_seconds=3_600)
     async with asyncio.timeout(SECONDS), house.running(log, processor_settings=settings):
-        await eventually(lambda: waits and waits[-1] > 60)
+        await until(lambda: waits and waits[-1] > 60)
         waits.clear()
         assert (await house.ask(enqueue("q/a", command_id="1")))["result"] == "Ok"
-        await eventually(lambda: waits and waits[-1] > 60)
+        await until(lambda: waits and waits[-1] > 60)
         assert waits[0] == 0.001
     assert "q/a" in await house.state()  # only a graceful stop writes the entry of a new job

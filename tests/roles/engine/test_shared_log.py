@@ -13,7 +13,8 @@ from tests.at_work import at_work
 from tests.core.playing import claim, enqueue, pause, time_of
 from tests.log.conformance.cluster import read_to_end
 from tests.log.memory import MemoryLog, MemoryStore
-from tests.roles.engine.house import House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import House
 from tests.roles.engine.test_takeover import killed
 
 from tidelog.core.changelog import POSITION_KEY, saved_position
@@ -125,7 +126,7 @@ async def test_the_position_tells_equal_records_apart_also_after_a_takeover(hous
         async with house.running() as engine:
             await house.send(*[pause("q", command_id="same")] * (count - len(marks) * 2))
             commands = TopicPartition(house.topics.commands, 0)
-            await eventually(lambda: engine.next_offsets.get(commands) == count)  # noqa: B023
+            await until(lambda: engine.next_offsets.get(commands) == count)  # noqa: B023
         marks.append(saved_position((await house.state())[POSITION_KEY]).inputs.last_command)
     assert marks[0].repeats == 1
     assert marks[1] == marks[0]._replace(repeats=2)

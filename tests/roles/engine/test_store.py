@@ -17,8 +17,9 @@ from unittest.mock import Mock
 import pytest
 from tests.core.playing import cancel, claim, dead, enqueue, report, requeue, revive, success
 from tests.log.conformance.cluster import SECONDS
+from tests.providers.waiting import until
 from tests.roles.engine.faults import fail_writes
-from tests.roles.engine.house import REPLY_PARTITIONS, House, eventually
+from tests.roles.engine.house import REPLY_PARTITIONS, House
 
 from tidelog.core.changelog import InputPositions, relocate
 from tidelog.core.state.retention import Retention
@@ -54,7 +55,7 @@ async def run_jobs(house: House, engine: Engine) -> None:
     await house.ask(report("w", success("q/done"), dead("q/dead"), command_id="5"))
     await house.ask(enqueue("q/waits", command_id="6"))
     (state,) = engine.states
-    await eventually(lambda: list(state.jobs) == ["q/waits"])
+    await until(lambda: list(state.jobs) == ["q/waits"])
 
 
 async def check_jobs(house: House, number: int) -> None:
@@ -92,7 +93,7 @@ async def test_a_job_that_was_read_for_a_duplicate_leaves_memory_again(house: Ho
         await run_jobs(house, engine)
         assert (await house.ask(enqueue("q/done", command_id="again")))["result"] == "Duplicate"
         (state,) = engine.states
-        await eventually(lambda: "q/done" not in state.jobs)
+        await until(lambda: "q/done" not in state.jobs)
 
 
 @pytest.mark.parametrize("step", ["open", "clear"])
@@ -109,7 +110,7 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
 
     monkeypatch.setattr(Store, step, wait_first)
     taking = asyncio.create_task(house.take_over(tmp_path))
-    await eventually(entered.is_set)
+    await until(entered.is_set)
     for _ in range(2):
         taking.cancel()
         await asyncio.wait([taking], timeout=0.1)
@@ -297,11 +298,11 @@ async def test_a_cancelled_engine_closes_its_store_after_the_last_write(
 
     processor = house.processor(house.log)
     serving = asyncio.create_task(processor.serve())
-    await eventually(lambda: processor.serving)
+    await until(lambda: processor.serving)
     monkeypatch.setattr(Store, "write", slow_write)
     monkeypatch.setattr(Store, "close", recorded_close)
     monkeypatch.setattr(Store, "is_due", is_due)
-    await eventually(lambda: steps == ["write", "wait"])
+    await until(lambda: steps == ["write", "wait"])
     serving.cancel()
     for _ in range(20):
         await asyncio.sleep(0)
@@ -325,13 +326,13 @@ async def test_jobs_stay_in_memory_while_the_disk_is_full(
         monkeypatch.setattr(Store, "write", fail)
         await house.ask(enqueue("q/a", command_id="1"))
         await house.ask(cancel("q/a", command_id="2"))
-        await eventually(lambda: "No space left on device" in caplog.text)
+        await until(lambda: "No space left on device" in caplog.text)
         (state,) = engine.states
         assert list(state.jobs) == ["q/a"]
         assert (await house.ask(enqueue("q/a", command_id="3")))["result"] == "Duplicate"
         is_full = False
         await house.ask(enqueue("q/b", command_id="4"))
-        await eventually(lambda: list(state.jobs) == ["q/b"])
+        await until(lambda: list(state.jobs) == ["q/b"])
         assert (await house.ask(enqueue("q/a", command_id="5")))["state"] == "Cancelled"
 
 
@@ -346,7 +347,7 @@ async def test_a_store_is_replaced_if_its_compaction_finds_damage(
         damage.touch()
         await house.ask(enqueue("q/a", command_id="a"))
         await house.ask(cancel("q/a", command_id="b"))
-        await eventually(lambda: not damage.exists() and bool(engine.serving))
+        await until(lambda: not damage.exists() and bool(engine.serving))
         await check_jobs(house, 0)
 
 
@@ -373,7 +374,7 @@ async def test_a_failure_of_the_log_does_not_end_the_saves(
         monkeypatch.setattr(engine.log, "end_offset", fail_once)
         await house.ask(enqueue("q/a", command_id="1"))
         await house.ask(cancel("q/a", command_id="2"))
-        await eventually(lambda: not failures and [len(state.jobs) for state in engine.states] == [0])
+        await until(lambda: not failures and [len(state.jobs) for state in engine.states] == [0])
 
 
 async def test_a_store_is_used_only_while_the_log_has_its_tombstones(
@@ -390,7 +391,7 @@ async def test_a_store_is_used_only_while_the_log_has_its_tombstones(
     monkeypatch.setattr(Store, "write", recorded)
     monkeypatch.setattr("tidelog.roles.engine.store._REFRESH_SECONDS", 0.0)
     async with house.running():
-        await eventually(lambda: len({each.saved_at for each in checkpoints if each is not None}) > 5)
+        await until(lambda: len({each.saved_at for each in checkpoints if each is not None}) > 5)
     now = time.time()
     monkeypatch.setattr("tidelog.roles.engine.store.time.time", lambda: now + 3_500)
     async with house.running():
@@ -469,7 +470,7 @@ async def test_the_stores_of_partitions_that_moved_away_are_deleted(house: House
     for old in (name, f"{name}1", "foreign"):
         make_old(tmp_path / old)
     async with house.running():
-        await eventually(lambda: names() == ["foreign", name, f"{name}2"])
+        await until(lambda: names() == ["foreign", name, f"{name}2"])
 
 
 async def test_a_store_in_use_is_kept_however_old_it_looks(
@@ -502,7 +503,7 @@ async def test_the_id_of_a_purged_job_stays_taken_for_a_while(
         await house.ask(cancel("q/invoice", command_id="2"))
     house.clock.advance(1.01 * DAY)
     async with house.running() as engine:
-        await eventually(lambda: engine.states[0].sequence == 3)  # enqueued, cancelled, purged
+        await until(lambda: engine.states[0].sequence == 3)  # enqueued, cancelled, purged
         purged = {"result": "Duplicate", "state": None, "purged": True}
         assert await enqueue_again("3") == purged
     if is_lost:

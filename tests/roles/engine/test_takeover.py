@@ -26,8 +26,9 @@ from tests.core.playing import (
     time_of,
 )
 from tests.log.conformance.cluster import SECONDS, Cluster, read_to_end
+from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, Held, once
-from tests.roles.engine.house import FAST_PROCESSOR, House, eventually, on_every_log
+from tests.roles.engine.house import FAST_PROCESSOR, House, on_every_log
 
 from tidelog.core.changelog import Restored, restore
 from tidelog.core.state.entities import Job
@@ -171,7 +172,7 @@ async def test_a_job_outlives_its_events(cluster: Cluster, caplog: pytest.LogCap
     await house.cluster.expire(house.topics.transitions)
     engine = await house.engine()
     async with at_work(engine) as task:
-        await eventually(lambda: len(engine.serving) == 1)
+        await until(lambda: len(engine.serving) == 1)
         (job, other) = (await house.ask(claim("q", "w", max_jobs=2, command_id="3")))["jobs"]
         assert (job["job_id"], other["job_id"]) == ("q/a", "q/b")
         await house.ask(enqueue("q/lost", command_id="4"))
@@ -240,7 +241,7 @@ async def test_a_busy_engine_does_not_delay_entries_forever(house: House, cluste
         await held.reached.wait()
         house.clock.advance(120)
         await house.send(enqueue("q/c", command_id="3"))
-        await eventually(lambda: engine.states[0].sequence == 3)
+        await until(lambda: engine.states[0].sequence == 3)
         held.release.set()
         await house.reply("3")
     written = [
@@ -268,7 +269,7 @@ async def test_an_engine_ends_while_it_waits_to_retry(
     log = FaultyLog(await cluster.connect(), lambda _: Fault.REFUSED)
     engine = await house.engine(log, settings=EngineSettings(poll=0.01, first_pause=3_600))
     async with at_work(engine, bound=SECONDS / 2) as task:
-        await eventually(lambda: engine.counters.failures == 1)
+        await until(lambda: engine.counters.failures == 1)
         if is_cancelled:
             task.cancel()
     assert engine.counters.takeovers == 1
@@ -310,13 +311,13 @@ async def test_engines_share_the_partitions(wide_house: House) -> None:
     first, second = await wide_house.engine(), await wide_house.engine()
     queues = [f"queue-{number}" for number in range(12)]
     async with at_work(first):
-        await eventually(lambda: len(first.serving) == 4)
+        await until(lambda: len(first.serving) == 4)
         async with at_work(second):
-            await eventually(lambda: len(first.serving) == len(second.serving) == 2)
+            await until(lambda: len(first.serving) == len(second.serving) == 2)
             assert first.serving | second.serving == {0, 1, 2, 3}
             for queue in queues:
                 assert (await wide_house.ask(enqueue(f"{queue}/a", command_id=queue)))["result"] == "Ok"
-        await eventually(lambda: len(first.serving) == 4)
+        await until(lambda: len(first.serving) == 4)
         for queue in queues:
             reply = await wide_house.ask(enqueue(f"{queue}/a", command_id=f"{queue} again"))
             assert reply["result"] == "Duplicate"
@@ -326,12 +327,12 @@ async def test_an_engine_without_partitions_is_the_standby(house: House) -> None
     first, standby = await house.engine(), await house.engine()
     stop = asyncio.Event()
     running = asyncio.create_task(first.run(stop))
-    await eventually(lambda: first.serving == {0})
+    await until(lambda: first.serving == {0})
     async with at_work(standby):
         await house.ask(enqueue("q/a", command_id="1"))
         assert standby.serving == frozenset()
         stop.set()
-        await eventually(lambda: standby.serving == {0})
+        await until(lambda: standby.serving == {0})
         await house.ask(claim("q", "w", command_id="2"))
     await running
     assert await house.steps() == ["enqueued q/a", "leased q/a"]
@@ -344,11 +345,11 @@ async def test_an_engine_that_loses_a_partition_keeps_the_others(
     async with wide_house.running() as engine:
         other = wide_house.processor(await cluster.connect(), partition=0)
         task = asyncio.create_task(other.serve())
-        await eventually(lambda: other.serving or task.done())
+        await until(lambda: other.serving or task.done())
         for partition, queue in queues.items():
             reply = await wide_house.ask(enqueue(f"{queue}/a", command_id=queue))
             assert (reply["result"], reply["partition"]) == ("Ok", partition)
-        await eventually(lambda: engine.counters.fenced == 1)
+        await until(lambda: engine.counters.fenced == 1)
         other.stop()
         await asyncio.gather(task, return_exceptions=True)
     assert [len(await wide_house.steps(partition)) for partition in range(4)] == [1, 1, 1, 1]
@@ -379,9 +380,9 @@ async def test_jobs_are_exempt_from_garbage_collection(house: House, monkeypatch
         async with house.running(processor_settings=EXEMPT):
             await house.ask(enqueue("q/a", command_id="1"))
             await house.ask(enqueue("q/b", command_id="2"))
-            await eventually(lambda: not collectable_jobs())
+            await until(lambda: not collectable_jobs())
         async with house.running(processor_settings=EXEMPT):
-            await eventually(lambda: not collectable_jobs())
+            await until(lambda: not collectable_jobs())
     finally:
         gc.unfreeze()
 
@@ -465,7 +466,7 @@ async def test_an_outage_of_the_log_is_reported_once(
     async with wide_house.running(log) as engine:
         is_down = True
         await wide_house.send(*(enqueue(f"{queue}/a", command_id=queue) for queue in queues))
-        await eventually(lambda: engine.counters.failures > 8)
+        await until(lambda: engine.counters.failures > 8)
         is_down = False
         for queue in queues:
             assert (await wide_house.reply(queue))["result"] == "Ok"

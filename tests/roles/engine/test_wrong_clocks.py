@@ -8,7 +8,8 @@ from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from tests.at_work import at_work
 from tests.core.playing import claim, enqueue
 from tests.log.conformance.cluster import WallClock
-from tests.roles.engine.house import House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import House
 
 from tidelog.log.port import NewRecord, OutcomeUnknown
 from tidelog.roles.engine import checked_clock
@@ -116,7 +117,7 @@ async def test_kafka_refuses_a_jump_that_was_corrected_before_the_next_commit(ho
     house.clock = lambda: wall_clock() + (errors.pop() if errors else 0)
     async with house.running():
         errors += [YEAR * SECOND] * 20
-        await eventually(lambda: not errors)
+        await until(lambda: not errors)
         assert await hours_ahead(house, "a") == 0
     assert "Check NTP on this host and on the brokers" in caplog.text
 
@@ -140,7 +141,7 @@ async def test_a_healthy_engine_takes_over_from_one_whose_times_kafka_refuses(ho
     healthy = await house.engine()
     healthy.clock = wall_clock
     async with house.running(), at_work(healthy):
-        await eventually(lambda: healthy.is_ready)
+        await until(lambda: healthy.is_ready)
         host.advance(0.75 * HOUR)
         assert await hours_ahead(house, "a") == 0
         assert healthy.serving == {0}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.at_work import at_work
 from tests.events.samples import LIFE
 from tests.log.conformance.cluster import SECONDS, Cluster, append, read_to_end
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.app import App
 from tidelog.handler.definitions import Retry
@@ -143,7 +143,7 @@ class Stage:
         starts = await start_offsets(log, self.topics.transitions, start)
         observer = Observer(log, self.topics, definition, starts=starts, settings=settings)
         async with at_work(observer, bound=SECONDS) as task:
-            await eventually(lambda: task.done() or len(observer.assignment) == share)
+            await until(lambda: task.done() or len(observer.assignment) == share)
             yield observer
 
     async def status(self) -> ObserverStatus:

@@ -8,8 +8,8 @@ import threading
 from dataclasses import replace
 
 import pytest
+from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, once
-from tests.roles.engine.house import eventually
 from tests.roles.observer.stage import HASTY, NEVER, PARTITIONS, START, Seen, Stage
 
 from tidelog.app import App
@@ -34,9 +34,9 @@ async def test_a_backlog_is_delivered_in_order_and_committed(stage: Stage) -> No
     await stage.partitions[1].enqueued(5)
     seen = Seen()
     async with stage.observing(seen.handler()) as observer:
-        await eventually(lambda: len(seen) == count + 5)
+        await until(lambda: len(seen) == count + 5)
         await stage.partitions[1].enqueued(2)
-        await eventually(lambda: len(seen) == count + 7)
+        await until(lambda: len(seen) == count + 7)
     assert (seen.keys(0), seen.keys(1)) == (numbered(0, count), numbered(1, 7))
     assert observer.counters.delivered == len(seen)
     assert await stage.committed() == {p: await stage.end(p) for p in range(PARTITIONS)}
@@ -50,7 +50,7 @@ async def test_a_plain_function_runs_in_a_thread_and_takes_the_transition(stage:
         delivered.append((transition, threading.current_thread()))
 
     async with stage.observing(handle):
-        await eventually(lambda: len(delivered) == 3)
+        await until(lambda: len(delivered) == 3)
     assert [event for event, _ in delivered] == stage.partitions[0].written
     assert threading.current_thread() not in [thread for _, thread in delivered]
 
@@ -63,14 +63,14 @@ async def test_a_failure_is_retried_and_only_its_partition_waits(stage: Stage) -
         failing=lambda context: context.idempotency_key == "0-1" and not seen.release.is_set()
     )
     async with stage.observing(handler, retry=Retry(max_attempts=1_000, delays=[0])):
-        await eventually(lambda: len(seen.keys(1)) == 3 and seen.keys(0).count("0-1") >= 3)
+        await until(lambda: len(seen.keys(1)) == 3 and seen.keys(0).count("0-1") >= 3)
     assert not seen.has("0-2")
     [position] = (await stage.status()).failing
     assert re.fullmatch(r"try \d+ of event 0-1 failed: ValueError: not 0-1", position.failing or "")
 
     seen.release.set()
     async with stage.observing(handler):
-        await eventually(lambda: seen.has("0-2"))
+        await until(lambda: seen.has("0-2"))
     *before, last = [context.try_number for context in seen.contexts if context.idempotency_key == "0-1"]
     assert before == list(range(1, len(before) + 1))
     assert last == 1  # a new process counts again
@@ -82,7 +82,7 @@ async def test_after_the_last_try_the_event_is_a_dead_letter(stage: Stage) -> No
     await stage.partitions[0].enqueued(3)
     seen = Seen()
     async with stage.observing(seen.handler(failing=lambda context: context.sequence == 1)) as observer:
-        await eventually(lambda: seen.has("0-2"))
+        await until(lambda: seen.has("0-2"))
     assert seen.keys() == ["0-0", *3 * ["0-1"], "0-2"]
     assert (observer.counters.failed_tries, observer.counters.dead_lettered) == (3, 1)
     [letter] = await stage.dead_letters()
@@ -95,7 +95,7 @@ async def test_after_the_last_try_the_event_is_a_dead_letter(stage: Stage) -> No
 async def test_a_stop_does_not_wait_for_the_next_try(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     await stage.partitions[0].enqueued(1)
     async with stage.observing(Seen().handler(failing=lambda _: True), retry=Retry()):
-        await eventually(lambda: "retrying in 2 s" in caplog.text)
+        await until(lambda: "retrying in 2 s" in caplog.text)
     assert (await stage.committed())[0] == 0
     assert await stage.dead_letters() == []
 
@@ -124,8 +124,8 @@ async def test_a_handler_that_does_not_end_after_its_timeout_is_abandoned(stage:
         stage.observing(handler, timeout=0.05, retry=Retry(max_attempts=2, delays=[0])),
         stage.observing(other.handler(), "other"),
     ):
-        await eventually(lambda: other.keys() == numbered(0, 3))
-        await eventually(lambda: seen.keys() == ["0-0", "0-1", "0-1", "0-2"])
+        await until(lambda: other.keys() == numbered(0, 3))
+        await until(lambda: seen.keys() == ["0-0", "0-1", "0-1", "0-2"])
     [letter] = await stage.dead_letters()
     assert letter.error == "TimeoutError: the handler did not end within 0.05 s"
     seen.release.set()
@@ -138,10 +138,10 @@ async def test_with_too_many_hanging_handlers_the_observer_waits(
     seen = Seen()
     await stage.partitions[0].enqueued(3)
     async with stage.observing(seen.blocking_handler(), timeout=0.02, retry=Retry(max_attempts=1)):
-        await eventually(lambda: "2 of its handlers still run after their timeout" in caplog.text)
+        await until(lambda: "2 of its handlers still run after their timeout" in caplog.text)
         assert seen.keys() == ["0-0", "0-1"]
         seen.release.set()
-        await eventually(lambda: seen.has("0-2"))
+        await until(lambda: seen.has("0-2"))
 
 
 async def test_an_observer_that_crashes_is_replaced(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
@@ -156,7 +156,7 @@ async def test_an_observer_that_crashes_is_replaced(stage: Stage, caplog: pytest
     )
     stop = asyncio.Event()
     running = asyncio.create_task(run_observer("watch", lambda: next(observers), stop, restart_seconds=0.0))
-    await eventually(lambda: seen.keys() == ["0-0", "0-1"])
+    await until(lambda: seen.keys() == ["0-0", "0-1"])
     stop.set()
     await running
     assert "Observer watch failed unexpectedly" in caplog.text
@@ -178,7 +178,7 @@ async def test_handlers_that_stop_their_event_loop_do_not_affect_others(stage: S
     for events in stage.partitions:
         await events.enqueued(3)
     async with stage.observing(handle) as observer:
-        await eventually(lambda: observer.counters.delivered == 6)
+        await until(lambda: observer.counters.delivered == 6)
     assert observer.counters.failed_tries == 3
 
 
@@ -187,11 +187,11 @@ async def test_a_stop_waits_for_a_running_delivery_within_the_grace_time(stage: 
     cut_off, finished = Seen(), Seen()
     no_grace = replace(HASTY, grace_seconds=0.0)
     async with stage.observing(cut_off.blocking_handler(), settings=no_grace, timeout=NEVER):
-        await eventually(lambda: len(cut_off) == 1)
+        await until(lambda: len(cut_off) == 1)
     assert (await stage.committed())[0] == 0
     cut_off.release.set()
     async with stage.observing(finished.blocking_handler()):
-        await eventually(lambda: len(finished) == 1)
+        await until(lambda: len(finished) == 1)
         asyncio.get_running_loop().call_later(0.05, finished.release.set)
     assert finished.keys() == ["0-0"]
     assert (await stage.committed())[0] == 1
@@ -202,14 +202,14 @@ async def test_a_record_that_cannot_be_parsed_is_a_dead_letter(stage: Stage) -> 
     await stage.partitions[0].enqueued(1)
     seen = Seen()
     async with stage.observing(seen.handler()) as observer:
-        await eventually(lambda: len(seen) == 1)
+        await until(lambda: len(seen) == 1)
         first, largest = await stage.dead_letters()
         assert (first.value, first.sequence, first.tries) == (b"{", None, 0)
         assert set(largest.value or b"") == {ord("x")}
         _, record = await stage.dead_letter_records()
         assert dict(record.headers)["truncated-from"] == b"999990"
         assert await request_redrive(stage.log, stage.topics, "watch", actor="ann", at=START, limit=1) == 1
-        await eventually(lambda: observer.counters.dead_lettered == 3)
+        await until(lambda: observer.counters.dead_lettered == 3)
     assert [letter.offset for letter in await stage.open_letters()] == [largest.offset, first.offset]
 
 
@@ -219,7 +219,7 @@ async def test_the_next_event_waits_for_the_dead_letter(stage: Stage, fault: Fau
     log = FaultyLog(await stage.cluster.connect(), once(fault, stage.topics.observer_dead_letters))
     handler = Seen().handler(failing=lambda context: context.sequence == 0)
     async with stage.observing(handler, log=log) as observer:
-        await eventually(lambda: observer.counters.delivered == 1)
+        await until(lambda: observer.counters.delivered == 1)
     assert [letter.identity for letter in await stage.dead_letters()] == [(0, 0)] * letters
 
 
@@ -227,9 +227,9 @@ async def test_an_unknown_version_stops_its_partition(stage: Stage, caplog: pyte
     await stage.partitions[0].put_raw(b'{"type": "enqueued", "version": 2}')
     seen = Seen()
     async with stage.observing(seen.handler()) as observer:
-        await eventually(lambda: 0 in observer.stopped)
+        await until(lambda: 0 in observer.stopped)
         await stage.partitions[1].enqueued(1)
-        await eventually(lambda: len(seen) == 1)
+        await until(lambda: len(seen) == 1)
     assert "stops at partition 0, offset 0" in caplog.text
     assert (await stage.committed())[0] == 0
     [position] = (await stage.status()).failing
@@ -248,18 +248,18 @@ async def test_a_revoked_partition_waits_for_its_running_try_when_it_comes_back(
     for events in stage.partitions:
         await events.enqueued(2)
     async with stage.observing(handle, timeout=NEVER) as first:
-        await eventually(lambda: len(slow) == 2)
+        await until(lambda: len(slow) == 2)
         async with stage.observing(other.handler(), share=1) as second:
             [moved] = second.assignment
-            await eventually(lambda: other.keys() == numbered(moved, 2))
-            await eventually(lambda: moved not in first.assignment)
+            await until(lambda: other.keys() == numbered(moved, 2))
+            await until(lambda: moved not in first.assignment)
         await stage.partitions[moved].enqueued(1)
         releases[1 - moved].set()
         for number in range(2, 6):  # each takes the first observer, which owns both again, a round
             await stage.partitions[1 - moved].enqueued(1)
-            await eventually(lambda key=f"{1 - moved}-{number}": slow.has(key))  # type: ignore[misc]
+            await until(lambda key=f"{1 - moved}-{number}": slow.has(key))  # type: ignore[misc]
         assert slow.keys(moved) == [f"{moved}-0"]
         releases[moved].set()
-        await eventually(lambda: slow.has(f"{moved}-2"))
+        await until(lambda: slow.has(f"{moved}-2"))
     # The first observer neither committed the old try nor continued behind it.
     assert slow.keys(moved) == [f"{moved}-0", f"{moved}-2"]

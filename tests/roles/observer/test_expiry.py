@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 from tests.log.conformance.cluster import KafkaCluster
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 from tests.roles.observer.stage import PARTITIONS, Seen, Stage
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
@@ -28,7 +28,7 @@ async def stage(kafka) -> AsyncIterator[Stage]:
     stage, seen = await Stage.build(cluster, Topics(f"test-{uuid4().hex}")), Seen()
     async with stage.observing(seen.handler(), start="now"):
         await stage.partitions[0].enqueued(1)
-        await eventually(lambda: len(seen) == 1)
+        await until(lambda: len(seen) == 1)
     yield stage
     await cluster.close()
 
@@ -46,7 +46,7 @@ async def test_it_skips_with_a_warning_and_the_advice_closes_the_gap(stage: Stag
     seen = Seen()
     async with stage.observing(seen.handler(), start="now"):
         await stage.partitions[0].enqueued(1)
-        await eventually(lambda: seen.keys() == ["0-3"])
+        await until(lambda: seen.keys() == ["0-3"])
     [gap] = await warnings(stage)
     assert "the offsets of watch had expired, so it skipped up to 3 events from " in gap.message
     assert f"It skips up to 3 events. {gap.advice}" in caplog.text
@@ -55,7 +55,7 @@ async def test_it_skips_with_a_warning_and_the_advice_closes_the_gap(stage: Stag
     [since] = re.findall(r"`tidelog observers seek watch (\S+)`", gap.advice)
     await reset_offsets(stage.log, stage.topics, "watch", datetime.fromisoformat(since))
     async with stage.observing(seen.handler(), start="now"):
-        await eventually(lambda: len(seen) == 5)
+        await until(lambda: len(seen) == 5)
     assert sorted(seen.keys()) == ["0-1", "0-2", "0-3", "0-3", "1-0"]
     assert await warnings(stage) == []
 
@@ -66,7 +66,7 @@ async def test_a_forgotten_observer_is_new_and_an_idle_one_has_no_gap(stage: Sta
     seen = Seen()
     async with stage.observing(seen.handler(), start="now"):
         await stage.partitions[0].enqueued(1)
-        await eventually(lambda: len(seen) == 1)
+        await until(lambda: len(seen) == 1)
     assert "expired" not in caplog.text
 
     await stage.log.delete_group(stage.topics.observer_group("watch"))

@@ -13,7 +13,8 @@ from unittest.mock import Mock
 import pytest
 from tests.core.playing import claim, dead, report, success
 from tests.log.conformance.cluster import MemoryCluster, read_to_end
-from tests.roles.engine.house import House, eventually
+from tests.providers.waiting import until
+from tests.roles.engine.house import House
 from tests.roles.observer.stage import Stage
 
 from tidelog.log.port import LogUnavailable
@@ -98,13 +99,13 @@ async def test_each_delivery_finds_its_job_as_the_event_left_it(house: House, st
         stage.observing(found.find, share=1),
         stage.observing(in_thread.find_in_thread, "thread", share=1),
     ):
-        await eventually(lambda: len(found) == len(in_thread) == 2)
+        await until(lambda: len(found) == len(in_thread) == 2)
         await run_all(house, "second", fail=True)
         house.clock.advance(10)
         await run_all(house, "third")
         await enqueue(house, "late")
         records = await expected(house)
-        await eventually(lambda: len(found) == len(in_thread) == len(records))
+        await until(lambda: len(found) == len(in_thread) == len(records))
     assert found == in_thread == records
     assert records[max(records) - 1].tags == ("first", "second", "third")
 
@@ -114,7 +115,7 @@ async def test_an_observer_that_is_behind_finds_each_job_as_it_was(house: House,
     await run_all(house, "done")
     found = Found()
     async with stage.observing(found.find, share=1):
-        await eventually(lambda: len(found) == 3)
+        await until(lambda: len(found) == 3)
     assert [job and job.state for job in found.values()] == ["Scheduled", "Leased", "Succeeded"]
     assert found == await expected(house)
 
@@ -125,7 +126,7 @@ async def test_an_observer_that_starts_late_finds_all_jobs(house: House, stage: 
     await enqueue(house, "reused", "purged", "failing")
     first, rest = Found(), Found()
     async with stage.observing(first.find, share=1):
-        await eventually(lambda: len(first) == 4)
+        await until(lambda: len(first) == 4)
     await run_all(house, "one", fail=True)
     house.clock.advance(10)
     await run_all(house, "two")
@@ -136,7 +137,7 @@ async def test_an_observer_that_starts_late_finds_all_jobs(house: House, stage: 
     await run_all(house, "three")
     records = await expected(house)
     async with stage.observing(rest.find, share=1):
-        await eventually(lambda: len(rest) == len(records) - 4)
+        await until(lambda: len(rest) == len(records) - 4)
     assert first | rest == records
 
 
@@ -148,7 +149,7 @@ async def test_a_purge_finds_its_job_and_other_events_find_none(house: House, st
     await enqueue(house, "b")
     found = Found()
     async with stage.observing(found.find, share=1, types=["purged", "queue_paused"]):
-        await eventually(lambda: len(found) == 2)
+        await until(lambda: len(found) == 2)
     nothing, job = found.values()
     assert nothing is None
     assert job is not None
@@ -161,7 +162,7 @@ async def test_jobs_older_than_the_log_are_found_in_the_changelog(house: House, 
     await run_all(house, "done")
     found = Found()
     async with stage.observing(found.find, share=1):
-        await eventually(lambda: len(found) == 2)
+        await until(lambda: len(found) == 2)
     assert [job and job.payload_value for job in found.values()] == 2 * [{"key": "a"}]
 
 
@@ -174,7 +175,7 @@ async def test_jobs_of_one_claim_are_found_with_their_leases(house: House, stage
     await house.ask(claim)
     found = Found()
     async with stage.observing(found.find, share=1):
-        await eventually(lambda: len(found) == 4)
+        await until(lambda: len(found) == 4)
     assert [job and (job.payload_value, job.lease_owner) for job in found.values()] == [
         ({"key": key}, "w") for key in "abcd"
     ]
@@ -200,7 +201,7 @@ async def test_jobs_may_change_while_they_are_loaded(
     monkeypatch.setattr("tidelog.inspection.state_reader.scan_events", change_first)
     found = Found()
     async with stage.observing(found.find, share=1):
-        await eventually(lambda: len(found) == 8)
+        await until(lambda: len(found) == 8)
     records = await expected(house)
     assert list(found.values()) == [job and records[job.sequence] for job in found.values()]
 
@@ -215,7 +216,7 @@ async def test_an_ended_job_is_kept_for_its_last_event(house: House, stage: Stag
     await run_all(house, "done")
     found = Found()
     async with stage.observing(found.find, share=1, types=["succeeded"]):
-        await eventually(lambda: len(found) == 1)
+        await until(lambda: len(found) == 1)
     assert [job and job.payload_value for job in found.values()] == [{"key": "a"}]
 
 
@@ -242,7 +243,7 @@ async def test_purged_jobs_are_not_loaded(
 
     monkeypatch.setattr(PartitionJobs, "_load", recorded)
     async with stage.observing(ask_late, share=1):
-        await eventually(lambda: len(loaded) > 1)
+        await until(lambda: len(loaded) > 1)
     assert loaded == ["q/waits", "q/last"]
 
 
@@ -265,7 +266,7 @@ async def test_a_load_that_fails_at_once_is_tried_again(
     with monkeypatch.context() as patch:
         patch.setattr(PartitionJobs, "_load", fail_once)
         async with stage.observing(ask_twice, share=1):
-            await eventually(lambda: len(found) == 1)
+            await until(lambda: len(found) == 1)
     assert [job and job.job_id for job in found.values()] == ["q/a"]
 
 
@@ -282,7 +283,7 @@ async def test_an_ended_job_is_kept_until_its_last_event(house: House, stage: St
     await house.ask(report("w", success("q/a"), command_id="report"))
     found = Found()
     async with stage.observing(found.find, share=1):
-        await eventually(lambda: len(found) == 4)
+        await until(lambda: len(found) == 4)
     assert [job and job.job_id for job in found.values()] == ["q/b", "q/a", "q/c", "q/a"]
 
 
@@ -310,7 +311,7 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
 
     loop = asyncio.get_running_loop()
     async with stage.observing(find_late, share=1, timeout=0.2):
-        await eventually(lambda: len(found) == 1)
+        await until(lambda: len(found) == 1)
     assert len(loads) == 1
 
 
@@ -325,7 +326,7 @@ async def test_a_disk_that_fills_between_two_tries_is_named(house: House, monkey
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0):
             await jobs.find(event, entry.offset)
-    await eventually(lambda: "Set TMPDIR" in caplog.text)
+    await until(lambda: "Set TMPDIR" in caplog.text)
     assert (await jobs.find(event, entry.offset)).job_id == "q/a"
     await jobs.close()
 

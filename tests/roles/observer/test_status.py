@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 from tests.roles.observer.stage import HASTY, NEVER, START, TOPICS, Seen, Stage
 
 from tidelog.observer.status import observer_statuses
@@ -20,7 +20,7 @@ async def test_unresolved_events_are_counted_and_dated(stage: Stage) -> None:
     handler = seen.blocking_handler(lambda context: context.idempotency_key == "0-1")
     no_grace = replace(HASTY, grace_seconds=0.0)
     async with stage.observing(handler, timeout=NEVER, settings=no_grace) as observer:
-        await eventually(lambda: seen.has("0-1") and observer.counters.delivered == 4)
+        await until(lambda: seen.has("0-1") and observer.counters.delivered == 4)
         assert (await stage.status()).members == 1
     seen.release.set()
     await second.enqueued(2)  # while it does not run
@@ -34,6 +34,6 @@ async def test_unresolved_events_are_counted_and_dated(stage: Stage) -> None:
     assert status.lag_seconds(Instant(START + 91 * SECOND)) == 90
 
     async with stage.observing(Seen().handler()) as observer:
-        await eventually(lambda: observer.counters.delivered == 6)
+        await until(lambda: observer.counters.delivered == 6)
     status = await stage.status()
     assert (status.events, status.lag_seconds(Instant(10**18))) == (0, 0)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.events.samples import LIFE
 from tests.log.conformance.cluster import SECONDS
 from tests.providers.certificates import Certificate, make_certificate
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 from tests.roles.observer.stage import Stage
 
 from tidelog.observer.context import ObserverContext, decrypting
@@ -106,7 +106,7 @@ async def test_each_event_is_posted_with_a_signature_and_the_same_id_in_each_try
         receiving(b"503 Later\r\nContent-Length: 0\r\n\r\n", OK) as receiver,
         stage.observing(receiver.handler(headers={"X-More": "1"}), "crm") as observer,
     ):
-        await eventually(lambda: observer.counters.delivered == 2)
+        await until(lambda: observer.counters.delivered == 2)
     headers, body = receiver.requests[0]
     assert [request.headers["Tidelog-Id"] for request in receiver.requests] == ["0-0", "0-0", "0-1"]
     assert (headers["Tidelog-Event"], headers["X-More"]) == ("enqueued", "1")
@@ -265,7 +265,7 @@ async def test_the_next_try_waits_for_retry_after(stage: Stage, caplog: pytest.L
         receiving(b"429 Later\r\nRetry-After: 120\r\nContent-Length: 0\r\n\r\n") as receiver,
         stage.observing(receiver.handler(), "crm"),
     ):
-        await eventually(lambda: "retrying in" in caplog.text)
+        await until(lambda: "retrying in" in caplog.text)
     assert ("retrying in 120 s" in caplog.text, len(receiver.requests)) == (True, 1)
 
 

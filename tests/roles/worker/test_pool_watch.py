@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from tests.roles.engine.house import eventually
+from tests.providers.waiting import until
 
 from tidelog.handler.chunks import Chunking
 from tidelog.handler.context import running_job
@@ -39,7 +39,7 @@ class Pool:
 
     async def fill(self, *, gives_up=True):
         goal, calls = len(self.began) + SIZE, [self.call(self.ask) for _ in range(SIZE)]
-        await eventually(lambda: len(self.began) == goal)
+        await until(lambda: len(self.began) == goal)
         for call in calls if gives_up else ():
             call.cancel()  # as `asyncio.wait_for` does
         return calls
@@ -100,7 +100,7 @@ async def test_a_pool_whose_threads_are_mostly_still_busy_is_not_used_again(pool
     check = Mock(wraps=pool_watch._is_usable_again)  # noqa: SLF001
     monkeypatch.setattr(pool_watch, "_is_usable_again", check)
     pool.answers.release()
-    await eventually(lambda: check.called and len(check.call_args.args[1]) < SIZE)
+    await until(lambda: check.called and len(check.call_args.args[1]) < SIZE)
     both = threading.Barrier(2, timeout=5)
     assert sorted(await asyncio.gather(pool.call(both.wait), pool.call(both.wait))) == [0, 1]
 
@@ -130,12 +130,12 @@ async def test_a_full_pool_stays_while_its_threads_change(pool, caplog, monkeypa
     async def end_a_thread_during_the_probe(futures, timeout=None):
         probes.append(futures)
         pool.answers.release()
-        await eventually(lambda: len(pool.began) > SIZE)
+        await until(lambda: len(pool.began) > SIZE)
         return await wait(futures, timeout=timeout)
 
     with monkeypatch.context() as patch:
         patch.setattr(asyncio, "wait", end_a_thread_during_the_probe)
-        await eventually(lambda: probes)
+        await until(lambda: probes)
     await asyncio.wait([last := pool.call(int)], timeout=0.3)
     assert not last.done()
     pool.answers.release(2 * SIZE)
@@ -146,11 +146,11 @@ async def test_a_full_pool_stays_while_its_threads_change(pool, caplog, monkeypa
 async def test_threads_that_chunks_have_given_up_are_noticed_too(pool, installation, caplog):
     async def work(number: list[int]) -> None:
         calls = [asyncio.create_task(asyncio.to_thread(pool.ask)) for _ in range(SIZE * len(number))]
-        await eventually(lambda: len(pool.began) == SIZE)
+        await until(lambda: len(pool.began) == SIZE)
         for call in calls:
             call.cancel()
 
     installation.job(work, chunking=Chunking(1, 0))
     async with installation.running_worker():
         await installation.until(await installation.client.enqueue("work", {"number": 1}), Succeeded)
-        await eventually(lambda: "have filled asyncio's pool" in caplog.text)
+        await until(lambda: "have filled asyncio's pool" in caplog.text)

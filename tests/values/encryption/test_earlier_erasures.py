@@ -7,7 +7,8 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
+from tests.providers.waiting import wait_until
 from tests.releases.checkout import install
 from tests.releases.stored import Release
 from tests.values.encryption.test_key_table import BACKUP, KEY, client_of, restore, run

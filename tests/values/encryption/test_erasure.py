@@ -14,7 +14,8 @@ import httpx
 import psycopg
 import pytest
 from rocksdict import AccessType, Options, Rdict
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
+from tests.providers.waiting import wait_until
 from tests.values.encryption import contract
 
 from tidelog import App, Settings, Signal, outbox

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 from tests.cli import running
 from tests.client.core_engine import until
+from tests.providers import waiting
 from tests.providers.postgres import create_database, drop_database
 from tests.values.large_values import shop
 
@@ -31,7 +32,7 @@ from tidelog.util.threads import LoopThread
 BIG = "b" * 100_000
 SECONDS = running.PROCESS_SECONDS
 """One wait may cover the start of processes and three sweeps, or a job that was returned for 90 s."""
-wait_until = partial(running.wait_until, seconds=SECONDS)
+wait_until = partial(waiting.wait_until, seconds=SECONDS)
 pytestmark = pytest.mark.timeout(600)
 
 

@@ -12,7 +12,8 @@ from uuid import uuid4
 import pytest
 from tests.at_work import BOUND, at_work
 from tests.log.kafka.refuser import Api, Code, Refuser
-from tests.one_process import OneProcess, template_dsn, until  # noqa: F401
+from tests.one_process import OneProcess, template_dsn  # noqa: F401
+from tests.providers.waiting import until
 
 from tidelog import ObserverContext, Retry, Signal, StrictContext, outbox
 from tidelog.admin import sweeper
@@ -67,7 +68,7 @@ class SweptSite(OneProcess):
         before = await self.stored()
         self._caplog.clear()
         async with self._sweeping() as sweep:
-            await until(lambda: sweep.done() or reason in self._caplog.text)
+            await until(lambda: sweep.done() or reason in self._caplog.text, BOUND)
             assert not sweep.done()
             assert await self.stored() == before
             yield lambda: asyncio.wait_for(sweep, BOUND)
@@ -173,7 +174,9 @@ async def test_the_value_of_a_purged_job_stays_for_an_observer_and_for_its_dead_
         raise ConnectionError(ctx.idempotency_key)
 
     async with site.observer("watch"):
-        await until(lambda: site.log.committed(site.topics.observer_group("watch"), site.topics.transitions))
+        await until(
+            lambda: site.log.committed(site.topics.observer_group("watch"), site.topics.transitions), BOUND
+        )
     async with site.engine(), site.projector():
         assert await site.client.get(await site.client.enqueue("any", {"text": BIG}))
         await site.sql("DELETE FROM tidelog.jobs")
