@@ -24,6 +24,8 @@ from tests.runtime.test_start_in_outage import refusing
 
 from tidelog import JobContext, ReplyTimeout, SendUnconfirmed, TidelogError, health, running
 from tidelog.runtime import assembly
+from tidelog.runtime.deputy_timer import DeputyTimer
+from tidelog.runtime.leader import Election
 from tidelog.runtime.lock_file import LockFile
 from tidelog.util.together import meanwhile
 
@@ -37,8 +39,8 @@ async def other_dsn(postgres_server, template_dsn):
     await drop_database(postgres_server, dsn)
 
 
-def lock_files(settings, kind="leader"):
-    return [*Path(settings.store).glob(f"{kind}.*")]
+def lock_files(settings):
+    return [*Path(settings.store).glob("leader.*")]
 
 
 def try_lock(file):
@@ -69,6 +71,7 @@ async def test_a_leader_whose_file_was_replaced_stops_its_roles_until_the_lock_i
             caplog.clear()
             (tmp_path / "new").replace(path)
             await until(lambda: try_lock(old))
+            await until(lambda: not threads("engine"))
             with suppress(ReplyTimeout, SendUnconfirmed):
                 async with asyncio.timeout(SECONDS):
                     while True:  # until no engine replies
@@ -161,6 +164,27 @@ def apps(settings, monkeypatch):
     return [shop(settings.model_copy()) for _ in range(3)]
 
 
+@pytest.fixture
+def next_verdicts(monkeypatch):
+    """Waits for the next checks of the only process that does not lead, and returns whether each has blamed
+    the leader. What the timer makes of these verdicts over time is in `test_deputy_timer.py`.
+    """
+    verdicts, usual = [], DeputyTimer.note_check
+
+    def note_check(timer, now, leader_pid, *, is_at_fault):
+        verdicts.append(is_at_fault)
+        usual(timer, now, leader_pid, is_at_fault=is_at_fault)
+
+    async def next_verdicts():
+        verdicts.clear()
+        # The first check may have begun earlier, and the third shows that it has acted on the second.
+        await until(lambda: len(verdicts) >= 3)
+        return verdicts[1:]
+
+    monkeypatch.setattr(DeputyTimer, "note_check", note_check)
+    return next_verdicts
+
+
 @pytest.mark.parametrize("role", ["engine", "projector"])
 async def test_one_process_stands_in_for_a_failing_leader_and_steps_back(apps, monkeypatch, role):
     faults, (leader, *followers) = Faults(monkeypatch, role), apps
@@ -214,7 +238,7 @@ async def test_a_fault_of_all_processes_starts_only_one_deputy(apps, monkeypatch
         await until(lambda: len(faults.working) == 2)
 
 
-async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, caplog):
+async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, caplog, next_verdicts):
     monkeypatch.setattr("tidelog.metrics.probes._CHECK_SECONDS", 0.5)
     monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 10 * SECONDS)
     async with running(apps[0]), running(apps[1]), asyncpg.create_pool(postgres_server, min_size=1) as pool:
@@ -228,10 +252,7 @@ async def test_an_outage_starts_no_deputy(apps, postgres_server, monkeypatch, ca
                     for role in ("worker", "engine")
                 )
             )
-            with monkeypatch.context() as impatient:
-                impatient.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 0.5)
-                [path], lines = lock_files(apps[0].settings), set()
-                await until(lambda: lines.add(path.read_bytes()) or len(lines) > 4)  # many polls have passed
+            assert not any(await next_verdicts())
         assert "runs its roles too" not in caplog.text
 
 
@@ -246,40 +267,34 @@ def test_a_new_holder_that_has_written_nothing_yet_is_not_taken_for_hung(tmp_pat
         first.release()
 
 
-async def test_a_deputy_that_stops_keeps_its_engine_until_its_jobs_have_ended(apps, monkeypatch):
+async def test_a_deputy_that_stops_keeps_its_engine_until_its_jobs_have_ended(
+    apps, monkeypatch, next_verdicts
+):
     monkeypatch.setattr("tidelog.metrics.probes._CHECK_SECONDS", 2.0)
     monkeypatch.setattr("tidelog.runtime.leader._STAY_SECONDS", (10 * SECONDS,) * 2)
     faults, (leader, deputy, _), began = Faults(monkeypatch, "engine"), apps, asyncio.Event()
     faults.mute.add(id(leader.settings))
-    replies = []
+    replies, elections = [], []
+
+    def elect(*arguments, **options):
+        elections.append(Election(*arguments, **options))
+        return elections[-1]
+
+    monkeypatch.setattr("tidelog.runtime.running.Election", elect)
 
     @deputy.job("last", queue="last")
     async def last(ctx: JobContext) -> None:
         began.set()
         await until(lambda: "No block" in health(deputy).problems.get("worker", ""))
-        [path], lines = lock_files(deputy.settings, "deputy"), set()
-        await until(lambda: lines.add(path.read_bytes()) or len(lines) > 8)  # its probe has seen the stop
+        [probe] = [each.worker for each in elections if each.app is deputy]
+        await until(lambda: probe.problem)  # it has seen the stop
+        await next_verdicts()
         replies.append(await ctx.client.enqueue("work", timeout=SECONDS))
 
     async with running(leader), running(deputy, grace_seconds=SECONDS) as client:
         await client.enqueue(last.job(), timeout=SECONDS)
         await began.wait()
     assert len(replies) == 1
-
-
-async def test_a_leader_that_was_replaced_gives_its_successor_time_before_it_stands_in(
-    settings, tmp_path, monkeypatch
-):
-    monkeypatch.setattr("tidelog.runtime.leader._PATIENCE_SECONDS", 4.0)
-    async with running(shop(settings)):
-        [path], lines = lock_files(settings), set()
-        await until(
-            lambda: lines.add(path.read_bytes()) or len(lines) > 12
-        )  # it has led for longer than that
-        with (tmp_path / "new").open("wb") as new:
-            assert try_lock(new)
-            (tmp_path / "new").replace(path)
-            await until(lambda: not threads("engine"))
 
 
 FORKS = """

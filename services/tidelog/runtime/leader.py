@@ -6,6 +6,28 @@ So a process that cannot use the lock file simply leads.
 While the leader is alive but does not work, one other process runs the roles too, the *deputy*. It holds a
 second lock file, so a fault that all processes share starts the roles only twice. Its own worker must reach
 the log, so an outage of the log starts no deputy at all.
+
+Each process is a *candidate*, which chooses one of three states ten times a second:
+
+                    +----------+
+         +--- 1 --- | FOLLOWER | --- 3 ---+
+         |  +- 2 -> +----------+ <- 4 -+  |
+         v  |                          |  v
+      +--------+                    +--------+
+      | LEADER | <------- 1 ------- | DEPUTY |
+      +--------+                    +--------+
+
+1. It gets the leader's lock, because the leader has stopped, has died, or hangs. A deputy then frees the
+   deputy's lock, and its roles continue without a restart.
+2. Another process has replaced the leader's lock file, because this one had stopped writing (`lock_file.py`).
+   If 3 holds at that moment, it continues as the deputy instead.
+3. It wants a deputy, and gets the deputy's lock. It wants one if its own worker reaches the log, and the
+   leader has been at fault for some time (`_is_leader_at_fault`, `deputy_timer.py`).
+4. It no longer wants a deputy, or has lost the deputy's lock as a leader does in 2.
+
+A leader and a deputy run the same roles, and keep writing the problems of these roles into their lock file.
+A follower runs none of them, and reads their problems from those files. A leader never steps down because
+its roles fail. It keeps restarting them, and does not know whether it has a deputy.
 """
 
 from __future__ import annotations
@@ -17,30 +39,30 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from enum import Enum, auto
 from hashlib import sha256
-from math import inf
 from pathlib import Path
 from typing import Final
 
 from tidelog.app import App
 from tidelog.metrics.probes import Probe
 from tidelog.roles.worker.pings import PingingProbe
+from tidelog.runtime.deputy_timer import DeputyTimer
 from tidelog.runtime.health import RoleWatch
 from tidelog.runtime.lock_file import LockFile
 from tidelog.runtime.restarting import restarting
 from tidelog.runtime.roles import OpenRole, Role, on_own_loop
 from tidelog.util.clock import pause
 from tidelog.util.together import meanwhile
-from tidelog_events.backoff import ExponentialDelay
 
 _logger: Final = logging.getLogger("tidelog")
 
 _POLL_SECONDS: Final = 0.1
+_WRITE_SECONDS: Final = 4 * _POLL_SECONDS
 _PATIENCE_SECONDS: Final = 10.0
-"""How long the leader may be out of order before a deputy starts."""
+"""How long the leader may be at fault before a deputy starts."""
 _STAY_SECONDS: Final = (30.0, 3_600.0)
-"""How long a deputy stays after it was last needed. It doubles each time, since a deputy's own answers hide a
-leader that gives none."""
+"""How long a deputy stays after the leader's fault has ended: the first time, and at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,31 +93,43 @@ class Election:
             self.watch.others.remove(candidate.problems)
 
 
+class _CandidateState(Enum):
+    """See the diagram at the top of this file."""
+
+    FOLLOWER = auto()
+    LEADER = auto()
+    DEPUTY = auto()
+
+
 class _Candidate:
-    """Only processes with the same application, roles, settings and log can stand in for each other."""
+    """The part of one process in the election for some roles."""
 
     def __init__(
         self, process: Election, roles: Mapping[str, OpenRole], engine: Probe | None, projector: Probe | None
     ) -> None:
-        app, folder = process.app, Path(process.app.settings.store)
-        values = [each for each in app.settings if isinstance(each[1], str | int | float | tuple)]
-        name = sha256(repr((app.name, sorted(roles), values, process.log_id)).encode()).hexdigest()[:12]
-        self._lock, self._deputy = LockFile(folder / f"leader.{name}"), LockFile(folder / f"deputy.{name}")
-        self._roles, self._worker = roles, process.worker
+        folder = Path(process.app.settings.store)
+        name = _election_name(process, roles)
+        self._leader_lock = LockFile(folder / f"leader.{name}")
+        self._deputy_lock = LockFile(folder / f"deputy.{name}")
+        self._timer = DeputyTimer(_PATIENCE_SECONDS, _STAY_SECONDS)
+        self._roles = roles
+        self._worker = process.worker
         self._engine_may_wait = process.engine_may_wait
         self._watch = RoleWatch([engine] if engine else [])
         # `health` does not name a projector that waits for Postgres, but a deputy may be able to reach it.
         self._probes = [probe for probe in (engine, projector) if probe] or [self._worker]
-        self._leads = self._has_started = False
-        self._content_at = self._followed_at = self._needed_until = -inf
-        self._followed = 0
-        self._stays, self._stay = ExponentialDelay(*_STAY_SECONDS), 0.0
+        self._runs_roles = False
+        """True for a leader and a deputy, also while their roles start and stop."""
+        self._has_started = False
+        """Whether `open` has seen the roles open, in this process or in another."""
 
     def problems(self) -> Mapping[str, str]:
         """The problems of the roles, wherever they run. Thread-safe."""
-        if self._leads:
+        if self._runs_roles:
             return self._watch.problems()
-        return {} if self._wants_deputy and self._deputy.works else self._lock.problems or {}
+        if self._wants_deputy and self._deputy_lock.works:  # another process stands in for the leader
+            return {}
+        return self._leader_lock.problems or {}
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Role]:
@@ -103,78 +137,104 @@ class _Candidate:
 
         If this process is that leader, the errors of their start are raised.
         """
-        async with meanwhile(self._keep_writing()), AsyncExitStack() as term:
-
-            async def check() -> None:
-                if not self._should_lead():
-                    await term.aclose()
-                elif not self._leads:
-                    await term.enter_async_context(self._leading())
+        async with meanwhile(self._keep_writing()), AsyncExitStack() as open_roles:
 
             async def run(stop: asyncio.Event) -> None:
                 while not stop.is_set():
-                    await check()
+                    await self._start_or_stop(open_roles)
                     await pause(stop, _POLL_SECONDS)
 
-            await check()
-            while not self._leads and self._lock.problems is None:
+            await self._start_or_stop(open_roles)
+            while not self._runs_roles and self._leader_lock.problems is None:
                 await asyncio.sleep(_POLL_SECONDS)
-                await check()
+                await self._start_or_stop(open_roles)
             self._has_started = True
             yield run
 
-    def _should_lead(self) -> bool:
-        if self._lock.hold():
-            self._deputy.release()
+    # Choosing the state
+
+    def _choose_state(self) -> _CandidateState:
+        """Keep or take the lock of the highest state that this process can have now."""
+        if self._leader_lock.hold():
+            self._deputy_lock.release()
+            return _CandidateState.LEADER
+        # `hold` has just read what the leader wrote.
+        self._timer.note_check(
+            time.monotonic(), self._leader_lock.holder, is_at_fault=self._is_leader_at_fault()
+        )
+        if self._wants_deputy and self._deputy_lock.hold():
+            return _CandidateState.DEPUTY
+        return _CandidateState.FOLLOWER
+
+    def _is_leader_at_fault(self) -> bool:
+        """Whether the leader has a fault at this moment that a deputy could make up for."""
+        if self._leader_lock.is_silent:  # the leader hangs, and is about to be replaced
+            return False
+        if self._worker.problem:  # this process could do no better, as in an outage of the log
+            return False
+        if not self._leader_lock.works:  # the leader says itself that one of its roles does not work
             return True
-        now = time.monotonic()
-        # Each leader gets its time, counted while this process neither leads nor is frozen.
-        is_new = self._followed != self._lock.holder or now - self._followed_at > _PATIENCE_SECONDS / 2
-        self._followed, self._followed_at = self._lock.holder, now
-        is_answered = "engine" not in self._roles or self._worker.asked_at == inf
-        if is_new or self._lock.is_silent or self._worker.problem or (self._lock.works and is_answered):
-            self._content_at = now
-        if now - self._content_at > _PATIENCE_SECONDS:
-            if now > self._needed_until:
-                self._stay = self._stays.take()
-            self._needed_until = now + self._stay
-        return self._wants_deputy and self._deputy.hold()
+        # The leader says that its engine works, so an engine should answer our worker.
+        return "engine" in self._roles and self._worker.awaits_answer
 
     @property
     def _wants_deputy(self) -> bool:
-        return not self._worker.error and time.monotonic() < self._needed_until
+        # A worker that is only stopping has a `problem` but no `error`. Its last jobs still need the engine.
+        return not self._worker.error and self._timer.is_deputy_needed(time.monotonic())
+
+    # Acting on the state
+
+    async def _start_or_stop(self, open_roles: AsyncExitStack) -> None:
+        """Choose the state, and start or stop the roles if it requires that."""
+        if self._choose_state() is _CandidateState.FOLLOWER:
+            await open_roles.aclose()
+        elif not self._runs_roles:
+            await open_roles.enter_async_context(self._running_roles())
 
     @asynccontextmanager
-    async def _leading(self) -> AsyncIterator[None]:
-        """The successor starts when the engine has stopped, so it finds the engine's stores unlocked."""
-        readers, must_start = dict(self._roles), not self._has_started
+    async def _running_roles(self) -> AsyncIterator[None]:
+        """Run the roles during the block, and free the locks at its end.
+
+        The locks are freed as soon as the engine has stopped, and before the other roles stop. So the
+        successor starts early, but finds the engine's stores unlocked.
+        """
+        readers = dict(self._roles)
         engine = {"engine": readers.pop("engine")} if "engine" in readers else {}
+        must_start = not self._has_started
         _logger.info("Process %d leads on this host, and runs: %s.", os.getpid(), ", ".join(self._roles))
         if self._wants_deputy:
             _logger.warning(
                 "Tidelog's leader on this host does not work, so this process runs its roles too."
             )
-        self._leads = True
+        self._runs_roles = True
         try:
             async with restarting(readers, self._watch, must_start=must_start):
                 async with restarting(
                     engine, self._watch, must_start=must_start, may_wait=self._engine_may_wait
                 ):
                     yield
-                self._release()
+                self._release_locks()
         finally:
-            self._release()
-            self._leads = False
+            self._release_locks()
+            self._runs_roles = False
 
-    def _release(self) -> None:
-        self._lock.release()
-        self._deputy.release()
+    def _release_locks(self) -> None:
+        self._leader_lock.release()
+        self._deputy_lock.release()
 
     async def _keep_writing(self) -> None:
+        """Show the others how the roles do. If the engine hangs, stay silent, so that they take over."""
         while True:
-            if self._leads and not any(probe.hangs for probe in self._watch.probes):
+            if self._runs_roles and not any(probe.hangs for probe in self._watch.probes):
                 problems = self.problems() if self._has_started else None
                 works = not problems and not any(probe.problem for probe in self._probes)
-                for file in (self._lock, self._deputy):
-                    file.write(problems, works=works)
-            await asyncio.sleep(4 * _POLL_SECONDS)
+                for lock in (self._leader_lock, self._deputy_lock):
+                    lock.write(problems, works=works)  # it writes nothing unless this process holds the lock
+            await asyncio.sleep(_WRITE_SECONDS)
+
+
+def _election_name(process: Election, roles: Mapping[str, OpenRole]) -> str:
+    """Only processes with the same application, roles, settings and log can stand in for each other."""
+    app = process.app
+    values = [each for each in app.settings if isinstance(each[1], str | int | float | tuple)]
+    return sha256(repr((app.name, sorted(roles), values, process.log_id)).encode()).hexdigest()[:12]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -147,7 +146,7 @@ def _servers(roles: Assembly, election: Election) -> list[dict[str, OpenRole]]:
 
 
 def _silence(probe: PingingProbe) -> dict[str, str]:
-    is_silent = not probe.problem and time.monotonic() - probe.asked_at > _SILENT_SECONDS
+    is_silent = not probe.problem and probe.unanswered_seconds > _SILENT_SECONDS
     return {"engine": "No engine answers the worker."} if is_silent else {}
 
 

@@ -25,18 +25,28 @@ _REPEAT_SECONDS: Final = 1.0
 
 
 class PingingProbe(Probe):
-    """The probe of a worker that also watches the engines.
+    """The probe of a worker that also watches the engines. Its times are from the monotonic clock."""
 
-    Attributes:
-        answered_at: when an engine last answered, by the monotonic clock.
-        asked_at: when the first ping since then was sent. Infinite if there is none.
-    """
+    _answered_at = -inf
+    _awaited_since: float | None = -inf
+    """When the first ping since the last answer was sent. None if there is no such ping. A worker that no
+    engine has answered yet counts as having always waited."""
 
-    answered_at = asked_at = -inf
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether a ping is unanswered, or no engine has answered yet."""
+        return self._awaited_since is not None
+
+    @property
+    def unanswered_seconds(self) -> float:
+        """For how long the worker has awaited an answer."""
+        since = self._awaited_since  # read once, because the worker's thread may change it
+        return 0.0 if since is None else time.monotonic() - since
 
     def note_answer(self) -> None:
         """An engine has sent something to the worker."""
-        self.answered_at, self.asked_at = time.monotonic(), inf
+        self._answered_at = time.monotonic()
+        self._awaited_since = None
 
     async def keep_pinging(self, producer: Producer, topic: str, partitions: int, worker: WorkerId) -> None:
         """Ask the partitions in turn while no engine answers, until cancelled."""
@@ -44,9 +54,10 @@ class PingingProbe(Probe):
             Heartbeat(command_id=PING, reply_to=ClientId(worker), worker_id=worker, leases=[])
         )
         for partition in cycle(range(partitions)):
-            while (left := self.answered_at + _QUIET_SECONDS - time.monotonic()) > 0:  # noqa: ASYNC110
+            while (left := self._answered_at + _QUIET_SECONDS - time.monotonic()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(left)
-            self.asked_at = min(self.asked_at, time.monotonic())
+            if self._awaited_since is None:
+                self._awaited_since = time.monotonic()
             with suppress(LogError):  # the probe's own check reports an outage
                 record = NewRecord(topic, partition, None, ping)
                 await producer.append([record], timeout=_QUIET_SECONDS, is_durable=False)
