@@ -6,6 +6,10 @@ when the process ends, even if it is killed.
 The files of `tidelog doctor --only worker` prove no death: a process loses their `lockf` when it closes any
 descriptor of the file. So `watch_neighbours` has its own files, with `flock`. Such a file proves a death if
 it is unlocked, still exists, and names its owner, who writes that name only after it has taken the lock.
+
+A watch does three things with these files. It *checks* a few files of its own scope each second. It *reports*
+each death that a check proves. And once a minute it *sweeps* the whole folder, which also deletes the files
+that other scopes have abandoned.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from itertools import count
 from pathlib import Path
 from random import SystemRandom
 from tempfile import gettempdir
-from typing import IO, Final, TypeAlias
+from typing import IO, Final, NamedTuple, TypeAlias
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -40,9 +44,9 @@ _UPDATE_SECONDS: Final = 20.0
 _STALE_SECONDS: Final = 60.0
 """Unlocked files are removed after this time. The delay protects a new file until its worker locks it."""
 _CHECK_SECONDS: Final = 1.0
-_CHECKS_PER_SWEEP: Final = 60
+_ROUNDS_PER_SWEEP: Final = 60
 _MAX_LIVING: Final = 5
-"""A check ends after so many living neighbours, so the work of a host grows only linearly with its
+"""A round ends after so many living neighbours, so the work of a host grows only linearly with its
 processes. The order is random, so together they miss a death in fewer than 1 of 100 rounds."""
 _ABANDONED_SECONDS: Final = 3_600.0
 """After this time, anybody may delete an unlocked file, because its installation has not come back."""
@@ -113,37 +117,97 @@ async def watch_neighbours(
         with _own_folder() as folder, _held_file(folder, f"{prefix}-{uuid4().hex}", owner) as file:
             if share_lock is not None:
                 share_lock(file.fileno())
-            for check in count():
-                if sweeps := check % _CHECKS_PER_SWEEP == 0:
-                    os.utime(file.fileno())
-                names, living = list[str](), 0
-                with suppress(OSError):  # the process may be out of descriptors for a moment
-                    names = [each for each in os.listdir(folder) if sweeps or each.startswith(prefix)]  # noqa: PTH208
-                while names and (sweeps or living < _MAX_LIVING):
-                    name = names.pop(SystemRandom().randrange(len(names)))
-                    living += await _is_held(folder, name, report if name.startswith(prefix) else None)
+            neighbours = _Neighbours(folder, prefix, report)
+            for number in count():
+                if number % _ROUNDS_PER_SWEEP == 0:
+                    os.utime(file.fileno())  # so that it does not look abandoned as soon as this process dies
+                    await neighbours.sweep()
+                else:
+                    await neighbours.check_some()
                 await asyncio.sleep(_CHECK_SECONDS)
     except OSError as error:
         _logger.info("If this process is killed, the others will wait for its timeouts: %s.", error)
 
 
-async def _is_held(folder: int, name: str, report: ReportDeath | None) -> bool:
-    """Whether a file is locked. If not, report its owner and delete it, or delete it if it is abandoned."""
-    with suppress(OSError, TidelogError), _open(folder, name, "r+") as file:
-        status, (owner, _, inode) = (
-            os.fstat(file.fileno()),
-            os.pread(file.fileno(), 4_096, 0).rpartition(b"\n"),
-        )
-        if inode != b"%d" % status.st_ino:  # it is not locked yet, or is a copy
-            report = None
-        if report is not None or time.time() - status.st_mtime > _ABANDONED_SECONDS:
+class _Neighbours:
+    """The lock files in a folder. Those whose names begin with `prefix` belong to our scope."""
+
+    def __init__(self, folder: int, prefix: str, report: ReportDeath) -> None:
+        self._folder = folder
+        self._prefix = prefix
+        self._report = report
+
+    async def check_some(self) -> None:
+        """Check the files of our scope, until enough living neighbours were found."""
+        living = 0
+        for name in _in_random_order(self._names(self._prefix)):
+            if await self._check(name):
+                living += 1
+                if living == _MAX_LIVING:
+                    return
+
+    async def sweep(self) -> None:
+        """Check all files of our scope, and delete the abandoned files of other scopes."""
+        for name in _in_random_order(self._names()):
+            if name.startswith(self._prefix):
+                await self._check(name)
+            else:
+                self._delete_if_abandoned(name)
+
+    async def _check(self, name: str) -> bool:
+        """Return whether a file's process lives. If it has died, report that, and delete the file."""
+        with suppress(OSError, TidelogError), _open(self._folder, name, "r+") as file:
+            label = _read_label(file)
+            if label.owner is None and not label.is_old:  # its process may be about to lock it
+                return False
             if not _lock(file):
                 return True
-            # An owner that stops deletes its file before it unlocks it, as does a neighbour that reports it.
-            if report is not None and os.fstat(file.fileno()).st_nlink:
-                await report(owner.decode(errors="replace"))
-            os.unlink(name, dir_fd=folder)
-    return False
+            if label.owner is not None:
+                await self._report_unless_deleted(file, label.owner)
+            os.unlink(name, dir_fd=self._folder)
+        return False
+
+    async def _report_unless_deleted(self, file: FileIO, owner: str) -> None:
+        # An owner that stops deletes its file before it unlocks it, as does a neighbour that reports it.
+        if os.fstat(file.fileno()).st_nlink:
+            await self._report(owner)
+
+    def _delete_if_abandoned(self, name: str) -> None:
+        with suppress(OSError), _open(self._folder, name, "r+") as file:
+            if _read_label(file).is_old and _lock(file):
+                os.unlink(name, dir_fd=self._folder)
+
+    def _names(self, prefix: str = "") -> list[str]:
+        with suppress(OSError):  # the process may be out of descriptors for a moment
+            return [name for name in os.listdir(self._folder) if name.startswith(prefix)]  # noqa: PTH208
+        return []
+
+
+def _in_random_order(names: list[str]) -> Iterator[str]:
+    """Take the names out of the list. Unlike a shuffle, this costs nothing for those that are not used."""
+    while names:
+        yield names.pop(SystemRandom().randrange(len(names)))
+
+
+class _FileLabel(NamedTuple):
+    """What a lock file says about itself.
+
+    Attributes:
+        owner: None if the file is not locked yet, or is a copy.
+        is_old: whether it was last touched so long ago that it is abandoned, unless it is locked.
+    """
+
+    owner: str | None
+    is_old: bool
+
+
+def _read_label(file: FileIO) -> _FileLabel:
+    status = os.fstat(file.fileno())
+    owner, _, inode = os.pread(file.fileno(), 4_096, 0).rpartition(b"\n")
+    return _FileLabel(
+        owner=owner.decode(errors="replace") if inode == b"%d" % status.st_ino else None,
+        is_old=time.time() - status.st_mtime > _ABANDONED_SECONDS,
+    )
 
 
 @contextmanager
