@@ -123,44 +123,51 @@ def program(
     job: JobRecord, steps: Iterable[StepRecord], notes: Iterable[StoredNote], now: Instant
 ) -> list[JobOperation]:
     """The operations of a job in the order in which they began, with the members of each race after it."""
-    found: dict[str, JobOperation] = {}
-    cancelled_at = None
-    for position, step in enumerate(steps):
-        name, number = step.origin
-        _add_record(found.setdefault(name, JobOperation(name)), step, number)
-        found[name].positions.append(position)
-        cancelled_at = step.at if StepMark.CANCELLED in (step.marks or ()) else cancelled_at
-    # A note from before a requeue counts only for what the requeue has kept.
-    has_failed = cancelled_at or (job.state.is_terminal and job.state is not JobState.SUCCEEDED)
-    noted = {each.name: each for each in notes if each.attempt or each.name in found or has_failed}
+    records = list(steps)
+    cancelled_at = _cancelled_at(records)
+    # Three sources tell of operations: the records, the notes, and what the job waits for now.
+    found = _recorded_operations(records)
+    noted = _notes_that_count(notes, found, job, cancelled_at)
     for each in list(found.values()):
         if each.name not in noted or noted[each.name].kind == Kind.RACE:
             _add_losers(each, found)
     for note in noted.values():
         _add_note(found.setdefault(note.name, JobOperation(note.name)), note)
-    for number, wait in enumerate(job.wait.named if job.wait else ()):
-        pause = FAILURE_NAME.fullmatch(wait.name) if wait.kind is WaitKind.SLEEP else None
-        name = pause["step"] if pause else wait.name
-        each = found.setdefault(name, JobOperation(name))
-        each.kind, each.state = each.kind or (Kind.STEP if pause else wait.kind.lower()), State.WAITING
-        if wait.kind is not WaitKind.CALL:
-            each.until = wait.until if number else job.due_time  # it may have been rescheduled
+    _add_waits(job, found)
+    # Only all of them together show where each operation stands.
     starts = sorted(_start(each, now) for each in found.values() if each.began or each.kind != Kind.SIGNAL)
     for each in found.values():
         _end_sleep(each, starts, job.terminal_at or now)
-        marks = (each.result and each.result.marks) or ()
-        if kind := next((_MARKED_KINDS[mark] for mark in marks if mark in _MARKED_KINDS), None):
-            each.kind, each.state, each.began = kind, State.RECORDED, None
-        elif each.state is not State.LOST:
-            # A job that undoes still waits for its calls.
-            is_live = not job.state.is_terminal and bool(each.child_id or not cancelled_at)
-            each.state = _state(each, noted.get(each.name), job, is_live=is_live)
-        if each.state is State.WAITING and each.kind == Kind.STEP:  # it has raised `Snooze`
-            each.until = job.due_time
-        if each.state is State.UNFINISHED and each.kind != Kind.STEP:
-            each.ended = each.ended or (None if each.child_id else cancelled_at) or job.terminal_at
-        each.tries += each.kind == Kind.STEP and bool(each.result or each.state is State.RUNNING)
+        _settle_state(each, noted.get(each.name), job, cancelled_at)
+        _settle_times(each, job, cancelled_at)
+        _count_newest_try(each)
     return _in_order(found, now)
+
+
+def _cancelled_at(records: list[StepRecord]) -> Instant | None:
+    """When the job recorded its cancellation, after which it only undoes."""
+    for step in reversed(records):
+        if StepMark.CANCELLED in (step.marks or ()):
+            return step.at
+    return None
+
+
+def _recorded_operations(records: list[StepRecord]) -> dict[str, JobOperation]:
+    found: dict[str, JobOperation] = {}
+    for position, step in enumerate(records):
+        name, number = step.origin
+        operation = found.setdefault(name, JobOperation(name))
+        _add_record(operation, step, number)
+        operation.positions.append(position)
+    return found
+
+
+def _notes_that_count(
+    notes: Iterable[StoredNote], found: dict[str, JobOperation], job: JobRecord, cancelled_at: Instant | None
+) -> dict[str, StoredNote]:
+    """The notes by name. A note from before a requeue counts only for what the requeue has kept."""
+    has_failed = cancelled_at or (job.state.is_terminal and job.state is not JobState.SUCCEEDED)
+    return {each.name: each for each in notes if each.attempt or each.name in found or has_failed}
 
 
 def _add_record(each: JobOperation, step: StepRecord, number: int | None) -> None:
@@ -214,6 +221,18 @@ def _add_note(each: JobOperation, note: StoredNote) -> None:
         each.state = State.LOST
 
 
+def _add_waits(job: JobRecord, found: dict[str, JobOperation]) -> None:
+    """Mark the operations for which the job is suspended. The pause before a retry belongs to its step."""
+    for position, wait in enumerate(job.wait.named if job.wait else ()):
+        pause = FAILURE_NAME.fullmatch(wait.name) if wait.kind is WaitKind.SLEEP else None
+        name = pause["step"] if pause else wait.name
+        each = found.setdefault(name, JobOperation(name))
+        each.kind = each.kind or (Kind.STEP if pause else wait.kind.lower())
+        each.state = State.WAITING
+        if wait.kind is not WaitKind.CALL:
+            each.until = job.due_time if position == 0 else wait.until  # the job may have been rescheduled
+
+
 def _end_sleep(each: JobOperation, starts: list[Instant], latest: Instant) -> None:
     """A single sleep is recorded when it begins. It ends when it is due, or when the job goes on earlier."""
     record = each.result
@@ -225,6 +244,36 @@ def _end_sleep(each: JobOperation, starts: list[Instant], latest: Instant) -> No
     ):
         each.began, each.until = each.began or record.at, each.until or end
         each.ended = min(each.until, latest, *starts[bisect(starts, record.at) :][:1])
+
+
+def _settle_state(
+    each: JobOperation, note: StoredNote | None, job: JobRecord, cancelled_at: Instant | None
+) -> None:
+    """Give an operation its final state. A mere mark also gets its kind, and has no beginning."""
+    marks = (each.result and each.result.marks) or ()
+    if kind := next((_MARKED_KINDS[mark] for mark in marks if mark in _MARKED_KINDS), None):
+        each.kind = kind
+        each.state = State.RECORDED
+        each.began = None
+    elif each.state is not State.LOST:
+        # A job that undoes still waits for its calls.
+        is_live = not job.state.is_terminal and bool(each.child_id or not cancelled_at)
+        each.state = _state(each, note, job, is_live=is_live)
+
+
+def _settle_times(each: JobOperation, job: JobRecord, cancelled_at: Instant | None) -> None:
+    """Take the times from the job that neither a record nor a note has."""
+    if each.state is State.WAITING and each.kind == Kind.STEP:  # it has raised `Snooze`
+        each.until = job.due_time
+    if each.state is State.UNFINISHED and each.kind != Kind.STEP:
+        abandoned_at = None if each.child_id else cancelled_at  # a call outlasts the cancellation
+        each.ended = each.ended or abandoned_at or job.terminal_at
+
+
+def _count_newest_try(each: JobOperation) -> None:
+    """Until now, only the failed tries of a step were counted."""
+    if each.kind == Kind.STEP and (each.result or each.state is State.RUNNING):
+        each.tries += 1
 
 
 def _state(each: JobOperation, note: StoredNote | None, job: JobRecord, *, is_live: bool) -> State:
