@@ -10,6 +10,7 @@ import socket
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final, Self
 
@@ -208,49 +209,88 @@ async def supervise_processes(
     Raises:
         ProcessFailed: a process exited before it was ready.
     """
-    failed: list[int] = []
-
-    async def keep_one(number: int) -> None:
-        metrics_file = None if metrics_folder is None else metrics_folder / str(number)
-        metrics = [] if metrics_file is None else ["--metrics-file", str(metrics_file)]
-        was_ready = False
-
-        async def run() -> bool:
-            nonlocal was_ready
-            role = await RoleProcess.start([*arguments, *metrics])
-            watching = None if watch is None else asyncio.ensure_future(watch(role))
-            try:
-                await unless_stopped(stop, role.wait())
-            finally:
-                role.request_stop()
-                code = await role.end(timeout=grace_seconds + KILL_SECONDS, kill_group=kill_groups)
-                if metrics_file is not None:
-                    from tidelog.metrics.serving import forget_process
-
-                    forget_process(metrics_file)
-            was_ready = was_ready or role.was_ready()
-            if message := role.message():
-                await on_message(message)
-            was_killed = watching is not None and await watching
-            for file in role.files + role.locks:  # only now may the leases that are left expire
-                os.close(file)
-            if stop.is_set() or (may_finish and was_ready and code == 0):
-                return False
-            if code >= 0 and not was_ready:
-                failed.append(code)
-                stop.set()
-                return False
-            if code == EXIT_RETIRED or was_killed:
-                return True
-            how = f"ended with exit code {code}" if code >= 0 else f"was killed by signal {-code}"
-            raise _ProcessEnded(f"{role.name} (process {role.pid}) {how}")
-
-        await keep_running(run, stop, _report_end, pauses=(1.0, 60.0))
-
-    await asyncio.gather(*(keep_one(number) for number in range(count)))
-    if failed:
+    shared = _Supervision(arguments, stop, grace_seconds, kill_groups, on_message, watch, may_finish)
+    slots = [
+        _ProcessSlot(shared, None if metrics_folder is None else metrics_folder / str(number))
+        for number in range(count)
+    ]
+    await asyncio.gather(*(keep_running(slot.run, stop, _report_end, pauses=(1.0, 60.0)) for slot in slots))
+    if shared.failed_starts:
         # A process that ends before it is ready has failed, even with exit code 0.
-        raise ProcessFailed(arguments[0], failed[0] or 1)
+        raise ProcessFailed(arguments[0], shared.failed_starts[0] or 1)
+
+
+@dataclass(frozen=True, slots=True)
+class _Supervision:
+    """What all processes of `supervise_processes` share: its arguments, and the codes of failed starts."""
+
+    arguments: Sequence[str]
+    stop: asyncio.Event
+    grace_seconds: float
+    kill_groups: bool
+    on_message: Callable[[bytes], Awaitable[None]]
+    watch: Callable[[RoleProcess], Awaitable[bool]] | None
+    may_finish: bool
+    failed_starts: list[int] = field(default_factory=list)
+
+
+class _ProcessSlot:
+    """The place of one child process, which its successors take over."""
+
+    def __init__(self, shared: _Supervision, metrics_file: Path | None) -> None:
+        self._shared = shared
+        self._metrics_file = metrics_file
+        self._was_ever_ready = False
+
+    async def run(self) -> bool:
+        """Run one process to its end, and return whether the next one should start at once.
+
+        Raises:
+            _ProcessEnded: it has crashed, so the next one starts after a pause.
+        """
+        shared = self._shared
+        metrics = [] if self._metrics_file is None else ["--metrics-file", str(self._metrics_file)]
+        role = await RoleProcess.start([*shared.arguments, *metrics])
+        watching = None if shared.watch is None else asyncio.ensure_future(shared.watch(role))
+        try:
+            await unless_stopped(shared.stop, role.wait())
+        finally:
+            code = await self._end(role)
+        if role.was_ready():
+            self._was_ever_ready = True
+        if message := role.message():
+            await shared.on_message(message)
+        was_killed = watching is not None and await watching
+        for file in role.files + role.locks:  # only now may the leases that are left expire
+            os.close(file)
+        return self._decide_restart(role, code, was_killed=was_killed)
+
+    async def _end(self, role: RoleProcess) -> int:
+        """Stop the process if it still runs, and return its exit code."""
+        role.request_stop()
+        timeout = self._shared.grace_seconds + KILL_SECONDS
+        code = await role.end(timeout=timeout, kill_group=self._shared.kill_groups)
+        if self._metrics_file is not None:
+            from tidelog.metrics.serving import forget_process
+
+            forget_process(self._metrics_file)
+        return code
+
+    def _decide_restart(self, role: RoleProcess, code: int, *, was_killed: bool) -> bool:
+        """Return or raise as `run` does. A failed start stops all processes."""
+        shared = self._shared
+        if shared.stop.is_set():
+            return False
+        if shared.may_finish and self._was_ever_ready and code == 0:
+            return False
+        if code >= 0 and not self._was_ever_ready:
+            shared.failed_starts.append(code)
+            shared.stop.set()
+            return False
+        if code == EXIT_RETIRED or was_killed:
+            return True
+        how = f"ended with exit code {code}" if code >= 0 else f"was killed by signal {-code}"
+        raise _ProcessEnded(f"{role.name} (process {role.pid}) {how}")
 
 
 def _report_end(error: Exception, seconds: float) -> None:
