@@ -1,12 +1,14 @@
 """Writes a batch of events to Postgres in one transaction, with one statement for each table.
 
 The transaction first locks the position of the partition, and updates it last. So a batch that is read twice
-changes nothing, two projectors of one partition take turns, and after a crash rows and position still match.
+changes nothing, two projectors of one partition wait for each other, and after a crash rows and position
+still match.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import asyncpg
@@ -21,10 +23,10 @@ from tidelog_projections.errors import Unstorable
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
 from tidelog_projections.tables import job_values
 from tidelog_projections.tables.failures import PUT_FAILURES
-from tidelog_projections.tables.fold import Changes, QueueRow
+from tidelog_projections.tables.fold import Changes, JobChange, QueueRow
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS, History
 from tidelog_projections.tables.job_rows import LiveJobs, read_jobs, write_jobs
-from tidelog_projections.tables.position import EventBatch, ProjectionPosition, advance
+from tidelog_projections.tables.position import EventBatch, ProjectionPosition, SkippedRecord, advance
 from tidelog_projections.tables.rows import (
     POSITION_COLUMNS,
     QUEUE_COLUMNS,
@@ -155,58 +157,91 @@ async def apply(
         SequenceGap: an event of the partition is missing. Nothing was written.
         Unstorable: Postgres cannot store a value in the events. Nothing was written.
     """
-
-    async def write(live: LiveJobs | None) -> ProjectionPosition:
-        async with connection.transaction():
-            history_table = await begin(connection, schema, gives_way=batch.gives_way)
-            start, written_at = await _lock_position(connection, batch.partition)
-            new = advance(start, batch)
-            if new.position == start:
-                return start
-            known = None if live is None else live.take(batch.partition, (start, written_at))
-            for events in split_for_archive(new.events) if archive else [new.events]:
-                schedule_ids = (event.schedule_id for event in _of_type(events, ScheduleEvent))
-                changes = Changes(
-                    await read_jobs(connection, events, known),
-                    await _read_queues(connection, events),
-                    history,
-                    await read_schedules(connection, schedule_ids),
-                    due_or_leased_at,
-                    now and min(now, written_at),  # the server's clock must agree that an event is old
-                    names,
-                    history_table,
-                )
-                for event in events:
-                    changes.add(event)
-                if archive:
-                    await execute_rows(connection, ARCHIVE, changes.deletions)
-                if schema == SCHEMA:
-                    await job_values.purge(connection, changes.deletions)
-                if not await write_changes(connection, changes) and live is not None:
-                    raise _RowChanged
-                if live is not None and known is not None:
-                    live.update(known, changes)
-            rejects = (
-                (batch.partition, record.offset, storable(record.reason), record.value)
-                for record in new.rejected
-            )
-            await execute_rows(connection, _INSERT_REJECTS, rejects)
-            written_at = await put_position(connection, new.position)
-        if live is not None and known is not None:
-            live.put(batch.partition, (new.position, written_at), known)
-        return new.position
-
+    writer = _BatchWriter(connection, batch, schema, history, archive, now, due_or_leased_at, names)
     try:
         if live is not None:
             # A new job has a row if the purge of an earlier one with its id was rejected.
             with suppress(asyncpg.UniqueViolationError, _RowChanged):
-                return await write(live)
-        return await write(None)
+                return await writer.write(live)
+        return await writer.write(None)
     except _UNSTORABLE as error:
         raise Unstorable(
             f"partition {batch.partition} of the transitions, among the {len(batch.entries)} records before "
             f"offset {batch.next_offset}: {error}"
         ) from error
+
+
+@dataclass(slots=True)
+class _BatchWriter:
+    """The arguments of `apply`, which may need two transactions: one with `live`, and then one without."""
+
+    connection: Connection
+    batch: EventBatch
+    schema: str
+    history: History
+    archive: bool
+    now: Instant | None
+    due_or_leased_at: dict[JobId, Instant] | None
+    names: NameLimit | None
+
+    async def write(self, live: LiveJobs | None) -> ProjectionPosition:
+        """Write the batch in one transaction. With `live`, it may raise `_RowChanged`."""
+        connection = self.connection
+        partition = self.batch.partition
+        async with connection.transaction():
+            history_table = await begin(connection, self.schema, gives_way=self.batch.gives_way)
+            start, written_at = await _lock_position(connection, partition)
+            new = advance(start, self.batch)
+            if new.position == start:
+                return start
+            known = None if live is None else live.take(partition, (start, written_at))
+            for events in split_for_archive(new.events) if self.archive else [new.events]:
+                changes = await self._fold(events, known, written_at, history_table)
+                await self._archive_and_purge(changes)
+                is_complete = await write_changes(connection, changes)
+                if live is not None and known is not None:
+                    if not is_complete:
+                        raise _RowChanged
+                    live.update(known, changes)
+            await self._insert_rejects(new.rejected)
+            written_at = await put_position(connection, new.position)
+        if live is not None and known is not None:
+            live.put(partition, (new.position, written_at), known)
+        return new.position
+
+    async def _fold(
+        self,
+        events: list[Transition],
+        known: dict[JobId, JobChange] | None,
+        written_at: Instant,
+        history_table: str,
+    ) -> Changes:
+        """Read the rows that the events are about, unless they are `known`, and apply the events."""
+        schedule_ids = (event.schedule_id for event in _of_type(events, ScheduleEvent))
+        changes = Changes(
+            await read_jobs(self.connection, events, known),
+            await _read_queues(self.connection, events),
+            self.history,
+            await read_schedules(self.connection, schedule_ids),
+            self.due_or_leased_at,
+            self.now and min(self.now, written_at),  # the server's clock must agree that an event is old
+            self.names,
+            history_table,
+        )
+        for event in events:
+            changes.add(event)
+        return changes
+
+    async def _archive_and_purge(self, changes: Changes) -> None:
+        """Archive the purged jobs while their rows still exist, and delete the values that they emitted."""
+        if self.archive:
+            await execute_rows(self.connection, ARCHIVE, changes.deletions)
+        if self.schema == SCHEMA:
+            await job_values.purge(self.connection, changes.deletions)
+
+    async def _insert_rejects(self, rejected: list[SkippedRecord]) -> None:
+        rows = ((self.batch.partition, each.offset, storable(each.reason), each.value) for each in rejected)
+        await execute_rows(self.connection, _INSERT_REJECTS, rows)
 
 
 async def begin(connection: Connection, schema: str, *, gives_way: bool = False) -> str:
