@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Collection
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 from zlib import crc32
@@ -160,37 +160,88 @@ async def unread_input(
         return offset, Placement.FOUND
     topic = (await log.describe_topics([tp.topic])).get(tp.topic)
     has_own_times = topic is not None and topic.replaces_times
-    first: Record | None = None
-    equal: Record | None = None
-    equals = 0
-    matches: list[int] = []
+    if mark is None:  # releases before 0.4 wrote none; after an upgrade, the first decided record sets it
+        return await _locate_by_time(log, tp, cut.position.now, has_own_times=has_own_times)
+    search = _MarkSearch(mark, has_own_times)
     async with aclosing(records_of(log, tp)) as records:
         async for record in records:
-            first = first or record
-            if mark is None:
-                # Releases before 0.4 wrote no mark. After an upgrade, the first decided record sets it.
-                if has_own_times:
-                    return None, Placement.UNKNOWN
-                if (record.written_at or 0) * 1_000 > cut.position.now:
-                    return record.offset, Placement.BY_TIME
-            elif crc32(record.value or b"") == mark.checksum:
-                equal, equals = record, equals + 1
-                has_own_times |= (record.written_at or 0) > mark.written_at
-                if record.written_at == mark.written_at:
-                    matches.append(record.offset)
-                    if len(matches) > mark.repeats:
-                        return record.offset + 1, Placement.FOUND
-    if first is None or mark is None:
-        return None, Placement.BY_TIME if first else Placement.BEHIND
-    if matches:
-        # There are fewer matches than the mark expects. Either the mirror has not copied the last match yet,
-        # or retention has deleted the first.
-        return matches[-1] + 1, Placement.BY_TIME
-    if has_own_times:
-        if equal is not None and equals == 1 and not mark.repeats and _has_identity(equal):
-            return equal.offset + 1, Placement.FOUND
+            search.add(record)
+            if search.has_all_matches:
+                return record.offset + 1, Placement.FOUND
+    return search.estimate()
+
+
+async def _locate_by_time(
+    log: Log, tp: TopicPartition, cut_at: int, *, has_own_times: bool
+) -> tuple[int | None, Placement]:
+    """Take the first record that was written after the cut, whose time is in microseconds."""
+    is_empty = True
+    async with aclosing(records_of(log, tp)) as records:
+        async for record in records:
+            is_empty = False
+            if has_own_times:
+                return None, Placement.UNKNOWN
+            if (record.written_at or 0) * 1_000 > cut_at:
+                return record.offset, Placement.BY_TIME
+    return None, Placement.BEHIND if is_empty else Placement.BY_TIME
+
+
+@dataclass(slots=True)
+class _MarkSearch:
+    """The search for the record that a mark describes.
+
+    Attributes:
+        has_own_times: whether there is a sign that the mirror has replaced the timestamps.
+        first: the first record of the input.
+        equals, last_equal: how many records have the mark's checksum, and the last of them.
+        matches: the offsets of those that also have its timestamp.
+    """
+
+    mark: InputMark
+    has_own_times: bool
+    first: Record | None = None
+    equals: int = 0
+    last_equal: Record | None = None
+    matches: list[int] = field(default_factory=list)
+
+    def add(self, record: Record) -> None:
+        """Look at the next record of the input."""
+        if self.first is None:
+            self.first = record
+        if crc32(record.value or b"") != self.mark.checksum:
+            return
+        self.equals += 1
+        self.last_equal = record
+        if (record.written_at or 0) > self.mark.written_at:
+            self.has_own_times = True
+        if record.written_at == self.mark.written_at:
+            self.matches.append(record.offset)
+
+    @property
+    def has_all_matches(self) -> bool:
+        """Whether the marked record was found, after the identical ones that came before it."""
+        return len(self.matches) > self.mark.repeats
+
+    def estimate(self) -> tuple[int | None, Placement]:
+        """The result of `unread_input`, if the input has ended without all matches."""
+        if self.first is None:
+            return None, Placement.BEHIND
+        if self.matches:
+            # There are fewer matches than the mark expects. Either the mirror has not copied the last match
+            # yet, or retention has deleted the first.
+            return self.matches[-1] + 1, Placement.BY_TIME
+        if self.has_own_times:
+            return self._locate_by_value()
+        if (self.first.written_at or 0) > self.mark.written_at:
+            return 0, Placement.DELETED
+        return None, Placement.BEHIND
+
+    def _locate_by_value(self) -> tuple[int | None, Placement]:
+        """Without timestamps, only a record that cannot be confused with another one counts."""
+        is_unique = self.equals == 1 and not self.mark.repeats
+        if is_unique and self.last_equal is not None and _has_identity(self.last_equal):
+            return self.last_equal.offset + 1, Placement.FOUND
         return None, Placement.UNKNOWN
-    return (0, Placement.DELETED) if (first.written_at or 0) > mark.written_at else (None, Placement.BEHIND)
 
 
 def _has_identity(record: Record) -> bool:
