@@ -15,12 +15,13 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import DecodeError, json
 
 from tidelog.handler.failure import keep_head_and_tail
 from tidelog.roles.worker.driver.attempts import CANCEL_SECONDS
+from tidelog.roles.worker.driver_port import LeaseKey
 from tidelog.roles.worker.runner.scoreboard import SLOT_BYTES, TICK_SECONDS, AttemptEntry, Entry, ThreadEntry
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.util.formatting import escape
@@ -37,49 +38,110 @@ _DUMP_SECONDS: Final = 1.0
 _FEW_SLEEPS: Final = 10
 
 
+class _StuckWorker(NamedTuple):
+    """The last look at a worker: all entries of its scoreboard, and the attempts that are to blame."""
+
+    entries: list[Entry]
+    culprits: list[AttemptEntry]
+
+    @property
+    def attempts(self) -> list[AttemptEntry]:
+        """All attempts of the worker."""
+        return [entry for entry in self.entries if isinstance(entry, AttemptEntry)]
+
+    def must_fail(self, attempt: AttemptEntry) -> bool:
+        """Whether an attempt is to blame, or had failed already. The job of any other attempt is released."""
+        return attempt in self.culprits or attempt.has_failed
+
+
 async def kill_if_stuck(
     worker: RoleProcess, redact: Redact, lease_seconds: float
 ) -> tuple[list[Outcome], list[bytes]] | None:
     """Watch a worker. If it is killed, return the outcomes of its attempts, and the repeats of its claims."""
-    checks, tick, threads = 0, b"", dict[int, tuple[str, int]]()
-    entries: list[Entry] = []
-    stuck: list[AttemptEntry] = []
-    while checks * _CHECK_SECONDS <= CANCEL_SECONDS:
+    stuck = await _wait_until_stuck(worker, lease_seconds)
+    if stuck is None:
+        return None
+    # Sentry sends the local variables of all callers with a log line, so none may hold an unredacted stack.
+    tracebacks = _redacted_tracebacks(stuck, await _kill_with_dump(worker), redact)
+    outcomes: list[Outcome] = []
+    for attempt in stuck.attempts:
+        if stuck.must_fail(attempt):
+            outcomes.append(_fail(attempt, tracebacks[attempt.key], is_culprit=attempt in stuck.culprits))
+        else:
+            outcomes.append(_release(attempt))
+    return outcomes, [entry for entry in stuck.entries if isinstance(entry, bytes)]
+
+
+async def _wait_until_stuck(worker: RoleProcess, lease_seconds: float) -> _StuckWorker | None:
+    """Return once the worker has been stuck for longer than a cancel may take. None if it ends before."""
+    tick = b""
+    threads: dict[int, tuple[str, int]] = {}
+    checks_in_a_row = 0
+    while True:
         await asyncio.sleep(_CHECK_SECONDS)
         if worker.returncode is not None:
             return None
-        earlier_tick, tick = tick, os.pread(worker.files[0], SLOT_BYTES, 0) if worker.files else b""
-        is_silent = tick == earlier_tick and any(tick)
-        earlier, threads = threads, dict(_threads(worker.pid) if is_silent else ())
-        entries = list(_entries(worker.files[0]) if is_silent else ())
-        stuck = _stuck(entries, earlier, threads, lease_seconds)
-        checks = checks + 1 if stuck else 0
+        earlier_tick = tick
+        earlier_threads = threads
+        tick = os.pread(worker.files[0], SLOT_BYTES, 0) if worker.files else b""
+        if tick != earlier_tick or not any(tick):  # it still ticks, or has not begun to
+            threads = {}
+            checks_in_a_row = 0
+            continue
+        threads = dict(_threads(worker.pid))
+        entries = list(_entries(worker.files[0]))
+        culprits = _stuck(entries, earlier_threads, threads, lease_seconds)
+        checks_in_a_row = checks_in_a_row + 1 if culprits else 0
+        if checks_in_a_row * _CHECK_SECONDS > CANCEL_SECONDS:
+            return _StuckWorker(entries, culprits)
+
+
+async def _kill_with_dump(worker: RoleProcess) -> dict[int, str]:
+    """Kill the worker, and return the stack of each of its threads by the thread's `ident`."""
     # A dump without the lock can crash or hang the process, so only a doomed one is asked for it.
     with suppress(ProcessLookupError):
         os.kill(worker.pid, signal.SIGRTMAX)
     await worker.end(timeout=_DUMP_SECONDS, kill_group=True)
     dump = os.pread(worker.files[1], os.fstat(worker.files[1]).st_size, 0).decode(errors="replace")
-    stacks = {int(ident, 16): lines for ident, lines in re.findall(r"hread (0x\w+).*\n((?:  .*\n)*)", dump)}
-    outcomes: list[Outcome] = []
-    for each in (entry for entry in entries if isinstance(entry, AttemptEntry)):
-        row: dict[str, Any] = {"job_id": each.key.job_id, "attempt": each.attempt}
-        if each not in stuck and not each.has_failed:
-            outcomes.append(ReturnedOutcome(**row, lease=each.key.lease, next_due=Instant(each.due_time)))
-            continue
-        key = each.served_by or each.key
-        own = "".join(stacks.get(t.ident, "") for t in entries if isinstance(t, ThreadEntry) and t.key == key)
-        error = attempt_timed_out(each.timeout or 0, hangs=True)
-        text = error + redacted(redact, "".join(f"\n{line}" for line in reversed(own.splitlines())), "")
+    return {int(ident, 16): lines for ident, lines in re.findall(r"hread (0x\w+).*\n((?:  .*\n)*)", dump)}
+
+
+def _redacted_tracebacks(stuck: _StuckWorker, stacks: dict[int, str], redact: Redact) -> dict[LeaseKey, str]:
+    """For each attempt that must fail, the frames of its threads, with the most recent call last."""
+    threads = [entry for entry in stuck.entries if isinstance(entry, ThreadEntry)]
+    tracebacks: dict[LeaseKey, str] = {}
+    for attempt in filter(stuck.must_fail, stuck.attempts):
+        key = attempt.served_by or attempt.key
+        frames = "".join(stacks.get(thread.ident, "") for thread in threads if thread.key == key).splitlines()
+        tracebacks[attempt.key] = redacted(redact, "".join(f"\n{frame}" for frame in reversed(frames)), "")
+    return tracebacks
+
+
+def _fail(attempt: AttemptEntry, traceback: str, *, is_culprit: bool) -> Failure:
+    """The outcome of an attempt that has timed out. If the worker was killed because of it, log that."""
+    job_id = attempt.key.job_id
+    row: dict[str, Any] = {"job_id": job_id, "attempt": attempt.attempt}
+    error = attempt_timed_out(attempt.timeout or 0, hangs=True)
+    text = error + traceback
+    if is_culprit:
         message = (
             "Killed the worker of job %s (%s), because a call did not release the interpreter lock. Run long "
             "calls into C, such as slow regular expressions, in a child process. Error: %s"
         )
-        fields = row | {"queue": queue_of(each.key.job_id), "wire_name": each.wire_name}
-        if each in stuck:
-            logger.critical(message, each.key.job_id, escape(each.wire_name), text, extra=fields)
-        detail = None if each.is_encrypted else keep_head_and_tail(text)  # only the worker had the job's key
-        outcomes.append(Failure(**row, lease=each.key.lease, error=error, failure_detail=detail))
-    return outcomes, [entry for entry in entries if isinstance(entry, bytes)]
+        fields = row | {"queue": queue_of(job_id), "wire_name": attempt.wire_name}
+        logger.critical(message, job_id, escape(attempt.wire_name), text, extra=fields)
+    detail = None if attempt.is_encrypted else keep_head_and_tail(text)  # only the worker had the job's key
+    return Failure(**row, lease=attempt.key.lease, error=error, failure_detail=detail)
+
+
+def _release(attempt: AttemptEntry) -> ReturnedOutcome:
+    """The outcome of a bystander, whose job keeps its place in the queue."""
+    return ReturnedOutcome(
+        job_id=attempt.key.job_id,
+        attempt=attempt.attempt,
+        lease=attempt.key.lease,
+        next_due=Instant(attempt.due_time),
+    )
 
 
 def _stuck(
