@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Final
 
 from tidelog.log.address import is_outage
@@ -102,58 +103,81 @@ async def restarting(
     `may_wait`, a role that meets an outage or a full disk counts as open, and starts when that has passed.
     An exception in the block stops them without a grace time.
     """
-    stop, unopened = asyncio.Event(), set(roles if must_start else ())
-    are_open = asyncio.Event()
-
-    async def keep(name: str) -> None:
-        reminder = Reminder()
-
-        def settle() -> None:
-            unopened.discard(name)
-            if not unopened:
-                are_open.set()
-
-        async def run() -> bool:
-            async with AsyncExitStack() as stack:
-                opening = stack.enter_async_context(roles[name]())
-                # A restart may hang on the service that has made the role fail.
-                role = await (unless_stopped(stop, opening) if name in watch.failures else opening)
-                if role is not None:
-                    watch.failures.pop(name, None)
-                    settle()
-                    await role(stop)
-            return True
-
-        def report(error: Exception, seconds: float) -> float | None:
-            if may_wait and (is_outage(error) or _is_disk_full(error)):
-                settle()
-            if name in unopened or (stop.is_set() and name not in watch.failures):
-                raise error
-            watch.failures[name] = str(error) if isinstance(error, TidelogError) else type(error).__name__
-            if is_outage(error):
-                _logger.log(
-                    reminder.log_level, "Tidelog's %s waits%s. %s", name, _EFFECTS.get(name, ""), error
-                )
-                return _RETRY_SECONDS
-            message = "Tidelog's %s has failed%s. It restarts in %.0f s."
-            _logger.error(message, name, _EFFECTS.get(name, ""), seconds, exc_info=error)
-            return None
-
-        await keep_running(run, stop, report, pauses=(1.0, 30.0))
-
-    async def keep_all() -> None:
-        try:
-            await gather(map(keep, roles))
-        finally:
-            are_open.set()
-            for name in roles:
-                watch.failures.pop(name, None)
-
-    async with meanwhile(keep_all()) as ended:
-        if unopened:
-            await are_open.wait()
-        if unopened:
+    restarter = _Restarter(roles, watch, must_start=must_start, may_wait=may_wait)
+    async with meanwhile(restarter.keep_all()) as ended:
+        if restarter.unopened:
+            await restarter.start_is_over.wait()
+        if restarter.unopened:  # the start has failed, and this raises its error
             await ended
         yield
-        stop.set()
+        restarter.stop.set()
         await ended
+
+
+class _Restarter:
+    """Keeps the roles of one block of `restarting` running.
+
+    Attributes:
+        unopened: the roles for which the block still waits. An error of such a role is raised.
+        start_is_over: set when no role is unopened any more, or when all have ended.
+        stop: asks the roles to stop.
+    """
+
+    def __init__(
+        self, roles: Mapping[str, OpenRole], watch: RoleWatch, *, must_start: bool, may_wait: bool
+    ) -> None:
+        self._roles = roles
+        self._watch = watch
+        self._may_wait = may_wait
+        self.unopened = set(roles if must_start else ())
+        self.start_is_over = asyncio.Event()
+        self.stop = asyncio.Event()
+
+    async def keep_all(self) -> None:
+        """Run all roles until `stop` is set, or until an error is raised."""
+        try:
+            await gather(map(self._keep, self._roles))
+        finally:
+            self.start_is_over.set()
+            for name in self._roles:
+                self._watch.failures.pop(name, None)
+
+    async def _keep(self, name: str) -> None:
+        on_failure = partial(self._handle_failure, name, Reminder())
+        await keep_running(partial(self._open_and_run, name), self.stop, on_failure, pauses=(1.0, 30.0))
+
+    async def _open_and_run(self, name: str) -> bool:
+        """Returns True, so that a role that ends by itself is opened again at once."""
+        async with AsyncExitStack() as stack:
+            opening = stack.enter_async_context(self._roles[name]())
+            is_restart = name in self._watch.failures
+            # A restart may hang on the service that has made the role fail.
+            role = await (unless_stopped(self.stop, opening) if is_restart else opening)
+            if role is not None:
+                self._watch.failures.pop(name, None)
+                self._count_as_open(name)
+                await role(self.stop)
+        return True
+
+    def _count_as_open(self, name: str) -> None:
+        self.unopened.discard(name)
+        if not self.unopened:
+            self.start_is_over.set()
+
+    def _handle_failure(
+        self, name: str, reminder: Reminder, error: Exception, seconds: float
+    ) -> float | None:
+        """Raise the error of a start or a stop. Record and log any other, for `keep_running`."""
+        if self._may_wait and (is_outage(error) or _is_disk_full(error)):
+            self._count_as_open(name)
+        failed_to_stop = self.stop.is_set() and name not in self._watch.failures
+        if name in self.unopened or failed_to_stop:
+            raise error
+        self._watch.failures[name] = str(error) if isinstance(error, TidelogError) else type(error).__name__
+        effect = _EFFECTS.get(name, "")
+        if is_outage(error):
+            _logger.log(reminder.log_level, "Tidelog's %s waits%s. %s", name, effect, error)
+            return _RETRY_SECONDS
+        message = "Tidelog's %s has failed%s. It restarts in %.0f s."
+        _logger.error(message, name, effect, seconds, exc_info=error)
+        return None
