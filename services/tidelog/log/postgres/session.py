@@ -339,39 +339,51 @@ class Session:
                 connection = listener or await self._take_connection()
                 if listener is not None and not await self._is_usable(listener):
                     raise ConnectionResetError("the connection was lost")
-                has_begun, limit.transport = True, transport_of(connection)
+                limit.transport = transport_of(connection)
+                has_begun = True
                 try:
                     with self._connector.watching():
                         return await work(connection)
                 except BaseException as error:
                     if isinstance(error, CLOSED_ERRORS) and connection.is_closed():
                         raise ConnectionResetError("the connection was lost") from error
-                    if getattr(error, "severity_en", None) != "ERROR":
-                        self._connector.abandon(connection)
-                    elif belongs_to_connection(error):
-                        connection.terminate()
+                    self._close_if_unfit(connection, error)
                     raise
                 finally:
                     if listener is None:
                         self._put_back(connection)
         except ERRORS as error:
-            if not has_begun and listener is not None and isinstance(error, ConnectionResetError):
+            if has_begun:
+                raise self._explain_failed_work(error, timeout) from error
+            # Nothing was sent yet, so another connection may do the work.
+            if listener is not None and isinstance(error, ConnectionResetError):
                 return await self._run_on(None, work, timeout)
-            if not has_begun and isinstance(error, asyncpg.TooManyConnectionsError) and self._has_listener:
+            if isinstance(error, asyncpg.TooManyConnectionsError) and self._has_listener:
                 self._full_until = time.monotonic() + _FULL_SECONDS
                 return await self._run_on(self._choose_listener(is_short=False), work, timeout)
-            if not has_begun or (_is_rolled_back(error) and is_transient(error)):
-                raise _unavailable(self.address, self._purpose, error, timeout) from error
-            reason = _reason(error, timeout)
-            if is_outdated(error):
-                raise LogOutdated(
-                    f"The {self._purpose.noun} in Postgres at {self.address} is older than this release, or"
-                    f" was changed. Run {self._purpose.upgrade}, which upgrades it."
-                ) from error
-            if _is_rolled_back(error):
-                hint = _GRANT if isinstance(error, asyncpg.InsufficientPrivilegeError) else ""
-                raise LogError(f"Postgres at {self.address} refused: {reason}{hint}") from error
-            raise OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}") from error
+            raise _unavailable(self.address, self._purpose, error, timeout) from error
+
+    def _close_if_unfit(self, connection: Connection, error: BaseException) -> None:
+        """After an error, keep a connection only if the server has rejected just that one statement."""
+        if getattr(error, "severity_en", None) != "ERROR":
+            self._connector.abandon(connection)
+        elif belongs_to_connection(error):
+            connection.terminate()
+
+    def _explain_failed_work(self, error: Exception, timeout: float) -> LogError:
+        """The error of `run_once` for work that has begun, and so may have been committed."""
+        if _is_rolled_back(error) and is_transient(error):
+            return _unavailable(self.address, self._purpose, error, timeout)
+        if is_outdated(error):
+            return LogOutdated(
+                f"The {self._purpose.noun} in Postgres at {self.address} is older than this release, or"
+                f" was changed. Run {self._purpose.upgrade}, which upgrades it."
+            )
+        reason = _reason(error, timeout)
+        if _is_rolled_back(error):
+            hint = _GRANT if isinstance(error, asyncpg.InsufficientPrivilegeError) else ""
+            return LogError(f"Postgres at {self.address} refused: {reason}{hint}")
+        return OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}")
 
     def expect_many_readers(self) -> None:
         """Use fewer connections, and hold none for long. Call this while no statement runs."""
