@@ -222,28 +222,23 @@ class Projector:
                 self._raise_if_all_stopped(assigned)
                 if time.monotonic() - self._checked_at >= _CHECK_SECONDS:
                     await unless_stopped(stop, self._check_positions(assigned))
-                if reader is None:
+                if reader is None:  # this projector has no partition to read
                     await listener.release()
                     await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
                     continue
                 self._resume_unblocked(reader)
                 batcher.max_records = min(self._limit.size, self._batch_records)
                 records = await batcher.read(reader, stop)
-                now, began = self._clock(), time.monotonic()
-                if await self._limit.measure(self._write(reader, records, assigned), len(records)):
+                read_at = self._clock()
+                began = time.monotonic()
+                has_stopped = await self._limit.measure(self._write(reader, records, assigned), len(records))
+                if has_stopped:  # the new reader leaves out the partition that has stopped
                     await self._cancel_blocked()
                     await reader.close()
                     reader = await self._open(assigned)
-                elif self.stopped.keys().isdisjoint(assigned) and not self._blocked:
-                    if not (batcher.was_full or self._log.traffic.is_slow):
-                        complete = dict.fromkeys(assigned, now)  # the other partitions had no more
-                    for partition in {Partition(record.partition) for record in records}:
-                        complete[partition] = self._positions[partition].last_event_at or now
-                    if complete.keys() == assigned:
-                        self.complete_until = min(complete.values())
-                may_rest = 0 < len(records) < _SMALL_BATCH and not listener.is_hurried
-                rest = min(time.monotonic() - began, _PAUSE_SECONDS) if may_rest else 0
-                await member.changed(timeout=rest)
+                else:
+                    self._advance_complete_until(complete, records, read_at, was_full=batcher.was_full)
+                await member.changed(timeout=_rest_seconds(records, began, listener))
             if reader is not None and member.assignment == assigned:
                 await self._finish(reader, assigned)
         finally:
@@ -251,6 +246,19 @@ class Projector:
             await listener.close()
             if reader is not None:
                 await reader.close()
+
+    def _advance_complete_until(
+        self, complete: dict[Partition, Instant], records: list[Record], read_at: Instant, *, was_full: bool
+    ) -> None:
+        """Note in `complete` up to when each partition is written. The earliest of these times counts."""
+        if self._blocked or not self.stopped.keys().isdisjoint(self._assigned):
+            return
+        if not (was_full or self._log.traffic.is_slow):
+            complete.update(dict.fromkeys(self._assigned, read_at))  # the other partitions had no more
+        for partition in {Partition(record.partition) for record in records}:
+            complete[partition] = self._positions[partition].last_event_at or read_at
+        if complete.keys() == self._assigned:
+            self.complete_until = min(complete.values())
 
     async def _finish(self, reader: Reader, assigned: frozenset[Partition]) -> None:
         """Read to the end of the log as it is now.
@@ -449,6 +457,13 @@ class Projector:
         )
         self.stopped |= dict.fromkeys(partitions, error)
         _logger.critical("The projector does not start with some partitions: %s", error)
+
+
+def _rest_seconds(records: list[Record], began: float, listener: Listener) -> float:
+    """How long to pause after a batch whose write began at `began`. `_SMALL_BATCH` gives the reason."""
+    if 0 < len(records) < _SMALL_BATCH and not listener.is_hurried:
+        return min(time.monotonic() - began, _PAUSE_SECONDS)
+    return 0
 
 
 def _position_not_in_log(source: TopicPartition, offset: int, start: int, end: int) -> PositionNotInLog:
