@@ -75,31 +75,67 @@ async def _caller(connection: Connection, job: JobRecord) -> JobRecord | None:
 async def _children(connection: Connection, job: JobRecord) -> tuple[CallLink, ...]:
     """The children that a job waits for, or whose failure has dead-lettered it.
 
-    Only an undo can have dead-lettered a job that undoes. No value is decoded, since it may be encrypted.
+    No value is decoded, since it may be encrypted.
     """
     awaited = {wait.name for wait in job.wait.named} if job.wait else set()
-    if not awaited and not (job.state is JobState.DEAD_LETTERED and is_call_failure(job.terminal_cause)):
+    if awaited:
+        ids = await _awaited_children(connection, job.job_id, awaited)
+    elif job.state is JobState.DEAD_LETTERED and is_call_failure(job.terminal_cause):
+        ids = await _failed_children(connection, job.job_id)
+    else:
         return ()
-    newest: dict[str, tuple[str, bytes]] = {}
-    is_caught: dict[str, bool] = {}
-    for name, kind, child, version in await connection.fetch(_STEPS, job.job_id):
+    states = {job_id: JobState(state) for job_id, state in await connection.fetch(_STATES, [*ids.values()])}
+    return tuple(CallLink(name, job_id, states.get(job_id)) for name, job_id in ids.items())
+
+
+async def _awaited_children(connection: Connection, caller: JobId, awaited: set[str]) -> dict[str, JobId]:
+    """The children of the open calls with these names."""
+    calls = await _read_calls(connection, caller)
+    return {
+        name: decode(Child, child).job_id
+        for name, (kind, child) in calls.newest.items()
+        if kind == StepKind.CALL and name in awaited
+    }
+
+
+async def _failed_children(connection: Connection, caller: JobId) -> dict[str, JobId]:
+    """The children whose failure a dead letter has not caught, by the names of their calls."""
+    calls = await _read_calls(connection, caller)
+    ids = {
+        name: decode(Child, child).job_id
+        for name, (kind, child) in calls.newest.items()
+        if kind == StepKind.CALL_FAILED and not calls.is_caught.get(name)
+    }
+    if ids and await connection.fetchval(READABLE_STEPS):
+        undos = Undos.of(await job_steps(connection, caller))
+        if undos.cancellation:  # only an undo can have dead-lettered a job that undoes
+            return {name: job_id for name, job_id in ids.items() if undos.is_call(name)}
+    return ids
+
+
+class _RecordedCalls(NamedTuple):
+    """What the records of a job say about its calls, by the name of each call.
+
+    Attributes:
+        newest: the kind of its newest record, and the encoded `Child` in that record.
+        is_caught: whether a handler with a `JobContext` has caught its newest failure.
+    """
+
+    newest: dict[str, tuple[str, bytes]]
+    is_caught: dict[str, bool]
+
+
+async def _read_calls(connection: Connection, caller: JobId) -> _RecordedCalls:
+    calls = _RecordedCalls({}, {})
+    for name, kind, child, version in await connection.fetch(_STEPS, caller):
         if child is not None:
-            newest[name if kind == StepKind.OUTPUT else name.partition(":")[2]] = kind, child
+            call_name = name if kind == StepKind.OUTPUT else name.partition(":")[2]
+            calls.newest[call_name] = kind, child
         elif version is not None:  # a strict handler records each failure, caught or not
             continue
         elif is_failure_record(name, kind) and (failure := FAILURE_NAME.fullmatch(name)):
-            is_caught[failure["step"]] = failure["verb"] == TryName.FAILED
-    ids = {
-        name: decode(Child, child).job_id
-        for name, (kind, child) in newest.items()
-        if (kind == StepKind.CALL and name in awaited)
-        or (kind == StepKind.CALL_FAILED and not awaited and not is_caught.get(name))
-    }
-    if ids and not awaited and await connection.fetchval(READABLE_STEPS):
-        undos = Undos.of(await job_steps(connection, job.job_id))
-        ids = {name: job_id for name, job_id in ids.items() if undos.is_call(name) or not undos.cancellation}
-    states = {job_id: JobState(state) for job_id, state in await connection.fetch(_STATES, [*ids.values()])}
-    return tuple(CallLink(name, job_id, states.get(job_id)) for name, job_id in ids.items())
+            calls.is_caught[failure["step"]] = failure["verb"] == TryName.FAILED
+    return calls
 
 
 async def _holder(connection: Connection, start: JobRecord) -> JobId | None:
