@@ -125,13 +125,13 @@ class TopicWriter(TopicConsumer):
         """Called when an operator has skipped a job for which `_records_of` fails."""
 
     async def _consume(self, member: Member, topic_id: str, stop: asyncio.Event) -> None:
-        if 0 not in member.assignment:
+        if not _is_writer(member):
             return
 
         async def wait(cause: str) -> None:
             await self._back_off(cause, stop)
             await member.changed(timeout=0)
-            if stop.is_set() or 0 not in member.assignment:
+            if stop.is_set() or not _is_writer(member):
                 raise _Released
 
         async with AsyncExitStack() as stack:
@@ -139,35 +139,55 @@ class TopicWriter(TopicConsumer):
             stack.push_async_callback(self._close_writer)
             await self._open(stack)
             self._committed = await self._take_over()
-            self._progress, self._outputs = dict(self._committed), []
+            self._progress = dict(self._committed)
+            self._outputs = []
             await self._write(wait)  # finds a missing topic, and removes an old note
             reader = await self._log.reader(self._committed)
             stack.push_async_callback(reader.close)
-            topics, job_type = self._using.topics, self._using.job.wire_name
-            jobs = {tp: PartitionJobs(self._log, topics, tp.partition, job_type) for tp in self._committed}
-            for each in jobs.values():
-                stack.push_async_callback(each.close)
+            jobs = self._open_jobs(stack)
             watch = TopicWatch(self._log, {self._topic: topic_id})
-            wire_name, commit_at = bytes(dumps(job_type)), 0.0
-            while not stop.is_set() and 0 in member.assignment:
-                seconds = min(self._linger_left(), READ_SECONDS) if self._outputs else READ_SECONDS
-                records = await reader.read(max_records=READ_RECORDS, timeout=seconds)
+            commit_at = 0.0
+            while not stop.is_set() and _is_writer(member):
+                records = await reader.read(max_records=READ_RECORDS, timeout=self._read_seconds())
                 await watch.check(is_idle=not records)
-                for record in records:
-                    if _is_needed(record.value or b"", wire_name):
-                        await self._add(record, jobs[TopicPartition(record.topic, record.partition)], wait)
-                        room = min(self._log.traffic.transactions.size, _BATCH_BYTES)
-                        if len(self._outputs) >= self._most or self._added_bytes >= room:
-                            await self._write(wait)
+                await self._add_all(records, jobs, wait)
                 self._progress = {tp: reader.position(tp) for tp in jobs}
-                due = self._lingers_until if self._outputs else commit_at
-                if time.monotonic() >= due and self._progress != self._committed:
+                if self._is_commit_due(commit_at):
                     await self._write(wait)
                     commit_at = time.monotonic() + COMMIT_SECONDS
                     self._backoff.reset()
                 await member.changed(timeout=0)
-            if self._outputs and 0 in member.assignment:
+            if self._outputs and _is_writer(member):
                 await self._write(wait)
+
+    def _open_jobs(self, stack: AsyncExitStack) -> dict[TopicPartition, PartitionJobs]:
+        """The jobs of this type in each partition, until the stack closes."""
+        jobs: dict[TopicPartition, PartitionJobs] = {}
+        for tp in self._committed:
+            jobs[tp] = PartitionJobs(self._log, self._using.topics, tp.partition, self._using.job.wire_name)
+            stack.push_async_callback(jobs[tp].close)
+        return jobs
+
+    def _read_seconds(self) -> float:
+        """How long a read may wait. Outputs that are collected wait only until the linger time ends."""
+        return min(self._linger_left(), READ_SECONDS) if self._outputs else READ_SECONDS
+
+    def _is_commit_due(self, commit_at: float) -> bool:
+        """Outputs are due when the linger time ends, and offsets without outputs at `commit_at`."""
+        due = self._lingers_until if self._outputs else commit_at
+        return time.monotonic() >= due and self._progress != self._committed
+
+    async def _add_all(
+        self, records: list[Record], jobs: dict[TopicPartition, PartitionJobs], wait: _Wait
+    ) -> None:
+        """Add the outputs of these events, and write them whenever they fill a transaction."""
+        wire_name = bytes(dumps(self._using.job.wire_name))
+        for record in records:
+            if _is_needed(record.value or b"", wire_name):
+                await self._add(record, jobs[TopicPartition(record.topic, record.partition)], wait)
+                room = min(self._log.traffic.transactions.size, _BATCH_BYTES)
+                if len(self._outputs) >= self._most or self._added_bytes >= room:
+                    await self._write(wait)
 
     def _linger_left(self) -> float:
         return max(0.0, self._lingers_until - time.monotonic())
@@ -298,6 +318,11 @@ class TopicWriter(TopicConsumer):
         writer, self._writer = self._writer, None
         if writer is not None:
             await writer.close()
+
+
+def _is_writer(member: Member) -> bool:
+    """Whether this member writes for all partitions. The others stand by."""
+    return 0 in member.assignment
 
 
 def _is_needed(text: bytes, wire_name: bytes) -> bool:
