@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Iterable, MutableMapping
+from collections.abc import Container, Iterable, MutableMapping
 from contextlib import aclosing, closing
 from copy import copy
+from dataclasses import dataclass, field
 from typing import Final
 
 from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key
@@ -258,28 +259,56 @@ async def _rebuild_jobs(
     """
     later: dict[bytes | None, list[JobEvent]] = {job_id.encode(): [] for job_id in job_ids}
     """The events that were found so far of each job that is still wanted."""
-    start, window = await log.start_offset(source), _FIRST_WINDOW
+    start = await log.start_offset(source)
+    size = _FIRST_WINDOW
     while later and end > start:
-        begin = max(start, end - window)
-        created: dict[bytes | None, JobId] = {}
-        found: dict[bytes | None, list[JobEvent]] = {}
-        async with aclosing(scan(log, source, end, begin=begin)) as batches:
-            async for records, _ in batches:
-                for record in records:
-                    event = _event_in(record) if record.key in later else None
-                    if isinstance(event, Enqueued):
-                        jobs[event.job_id] = JobRecord.created(event)
-                        created[record.key], found[record.key] = event.job_id, []
-                    elif isinstance(event, JobEvent):
-                        found.setdefault(record.key, []).append(event)
-                await asyncio.sleep(0)  # the loop also sends the group's heartbeats
-        for number, (key, events) in enumerate(found.items(), 1):
+        begin = max(start, end - size)
+        window = await _search_window(log, source, range(begin, end), later, jobs)
+        for number, (key, events) in enumerate(window.events.items(), 1):
             later[key][:0] = events
-            for event in later.pop(key) if key in created else ():
-                jobs[created[key]].apply(event)
+            if key in window.created:  # all events of this job are known now
+                for event in later.pop(key):
+                    jobs[window.created[key]].apply(event)
             if number % _FIRST_WINDOW == 0:
                 await asyncio.sleep(0)
-        end, window = begin, window * _WINDOW_GROWTH
+        end = begin
+        size *= _WINDOW_GROWTH
+
+
+@dataclass(slots=True)
+class _EventWindow:
+    """What a range of offsets has about some jobs, by the key of their records.
+
+    Attributes:
+        created: the jobs that were enqueued in it.
+        events: the other events of each job. If its id was used again, only those of the newest job count.
+    """
+
+    created: dict[bytes | None, JobId] = field(default_factory=dict)
+    events: dict[bytes | None, list[JobEvent]] = field(default_factory=dict)
+
+
+async def _search_window(
+    log: Log,
+    source: TopicPartition,
+    offsets: range,
+    wanted: Container[bytes | None],
+    jobs: MutableMapping[JobId, JobRecord],
+) -> _EventWindow:
+    """Collect the events with the `wanted` keys. A new job goes straight into `jobs`, with its payload."""
+    window = _EventWindow()
+    async with aclosing(scan(log, source, offsets.stop, begin=offsets.start)) as batches:
+        async for records, _ in batches:
+            for record in records:
+                event = _event_in(record) if record.key in wanted else None
+                if isinstance(event, Enqueued):
+                    jobs[event.job_id] = JobRecord.created(event)
+                    window.created[record.key] = event.job_id
+                    window.events[record.key] = []
+                elif isinstance(event, JobEvent):
+                    window.events.setdefault(record.key, []).append(event)
+            await asyncio.sleep(0)  # the loop also sends the group's heartbeats
+    return window
 
 
 def _event_in(record: Record) -> JobEvent | Purged | None:
