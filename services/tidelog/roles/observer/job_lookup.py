@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable, MutableMapping
 from contextlib import aclosing, closing
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key
 from tidelog.core.state.checkpoint import replay
@@ -36,6 +36,18 @@ logger = logging.getLogger("tidelog.observer")
 _FIRST_WINDOW: Final = 1_000
 _WINDOW_GROWTH: Final = 8
 _RECALL_GROWTH: Final = 3
+
+
+class _ReadChangelog(NamedTuple):
+    """What remains to be done after the entries of jobs were read.
+
+    Attributes:
+        position: the engine's newest position entry, which names the events that the entries lack.
+        ahead: the jobs whose entries are newer than the observer's last event.
+    """
+
+    position: bytes | None
+    ahead: set[JobId]
 
 
 class PartitionJobs:
@@ -176,10 +188,20 @@ class PartitionJobs:
 
     async def _fill(self, jobs: KnownJobs) -> None:
         """Add the jobs as the last event left them, without those that were already final before it."""
+        # Further events may be applied while this runs. Their jobs are dropped at the end.
+        last = self._sequence
+        end_of_events = self._offset + 1
+        self._changed.clear()
+        changelog = await self._add_entries(jobs, last)
+        await self._apply_deferred_events(jobs, changelog.position, last)
+        await _rebuild_jobs(self._log, self._reader.transitions, changelog.ahead, end_of_events, jobs)
+        for job_id in self._changed:
+            del jobs[job_id]
+
+    async def _add_entries(self, jobs: KnownJobs, last: Sequence) -> _ReadChangelog:
+        """Add the jobs that the changelog has. A later entry of a job replaces an earlier one."""
         ahead: set[JobId] = set()
         position: bytes | None = None
-        last, end_of_events = self._sequence, self._offset + 1
-        self._changed.clear()
         async with aclosing(self._reader.entries(await self._reader.end())) as parts:
             async for entries in parts:
                 for key, value in entries:
@@ -189,23 +211,35 @@ class PartitionJobs:
                         continue
                     del jobs[JobId(key)]
                     ahead.discard(JobId(key))
-                    record = None if value is None else derive(JobRecord, decode_job(value))
-                    if record is None or record.enqueue_sequence > last:
+                    record = self._job_to_keep(value, last)
+                    if record is None:
                         continue
-                    if self._is_wanted(record) and (record.sequence >= last or not _is_final(record)):
-                        jobs[record.job_id] = record
-                        if record.sequence > last:
-                            ahead.add(record.job_id)
+                    jobs[record.job_id] = record
+                    if record.sequence > last:
+                        ahead.add(record.job_id)
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
+        return _ReadChangelog(position, ahead)
+
+    def _job_to_keep(self, entry: bytes | None, last: Sequence) -> JobRecord | None:
+        """The job of an entry, if a handler may ask for it at the event `last` or later."""
+        if entry is None:  # it was purged
+            return None
+        record = derive(JobRecord, decode_job(entry))
+        if record.enqueue_sequence > last:  # its first event will create it
+            return None
+        if not self._is_wanted(record):
+            return None
+        if record.sequence < last and _is_final(record):
+            return None
+        return record
+
+    async def _apply_deferred_events(self, jobs: KnownJobs, position: bytes | None, last: Sequence) -> None:
+        """Apply the events up to `last` that the entries lack, because the engine writes entries later."""
         deferred = await self._reader.deferred_events(position, last)
-        for number, _ in enumerate(
-            replay(jobs, filter(self._is_wanted, deferred.events), JobRecord.created), 1
-        ):
+        applied = replay(jobs, filter(self._is_wanted, deferred.events), JobRecord.created)
+        for number, _ in enumerate(applied, 1):
             if number % _FIRST_WINDOW == 0:
                 await asyncio.sleep(0)
-        await _rebuild_jobs(self._log, self._reader.transitions, ahead, end_of_events, jobs)
-        for job_id in self._changed:
-            del jobs[job_id]
 
 
 async def _copy(source: KnownJobs, target: KnownJobs) -> None:
