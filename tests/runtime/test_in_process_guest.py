@@ -15,9 +15,10 @@ import asyncpg
 import httpx
 import pytest
 from prometheus_client import REGISTRY
-from tests.cli.running import SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, Installation
 from tests.providers.postgres import in_database
 from tests.providers.proxy import Link
+from tests.providers.waiting import until, wait_until
 
 from tidelog import App, ObserverContext, Retry, Settings, StrictContext, TidelogError, health, running
 from tidelog.monitor.app import Access, monitor_app
@@ -37,10 +38,6 @@ def installed_schemas():
 def settings(postgres_dsn, tmp_path):
     store, access = str(tmp_path / "store"), str(tmp_path / "access.toml")
     return Settings(log=postgres_dsn, postgres=postgres_dsn, store=store, partitions=2, monitor_access=access)
-
-
-async def until(condition):
-    await asyncio.to_thread(wait_until, condition)
 
 
 def shop(settings, seen=None, observer="audit", **options):
@@ -176,7 +173,7 @@ async def test_the_metrics_of_the_alerts_are_served_as_soon_as_a_port_is_free(se
             await work(client)
             await client.enqueue("work", delay=3600)
             old_process.close()
-            await until(serves_all)
+            await asyncio.to_thread(wait_until, serves_all)
     socket.create_server(("127.0.0.1", free_port)).close()
 
 
@@ -186,9 +183,7 @@ async def test_a_scrape_on_the_event_loop_needs_no_log_and_shows_no_stale_lag(se
     names = ("tidelog_engine_commands_behind", "tidelog_projection_behind_events")
 
     async def until_lags_are(wanted):
-        async with asyncio.timeout(SECONDS):
-            while [REGISTRY.get_sample_value(name) for name in names] != wanted:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until(lambda: [REGISTRY.get_sample_value(name) for name in names] == wanted, pause=0.05)
 
     # The link runs on this loop, so a scrape that waited for the log would never get a value.
     async with (

@@ -19,7 +19,8 @@ import orjson
 import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import create_database, drop_database, in_database
-from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, threads, until, work  # noqa: F401
+from tests.providers.waiting import until
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, threads, work  # noqa: F401
 from tests.runtime.test_start_in_outage import refusing
 
 from tidelog import JobContext, ReplyTimeout, SendUnconfirmed, TidelogError, health, running

@@ -15,7 +15,8 @@ import pytest
 from tests.cli.running import SECONDS
 from tests.providers.postgres import in_database
 from tests.providers.proxy import Link, Proxy
-from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, until, work  # noqa: F401
+from tests.providers.waiting import until
+from tests.runtime.test_in_process_guest import installed_schemas, settings, shop, work  # noqa: F401
 
 from tidelog import App, TidelogError, health, running
 from tidelog.log.port import LogUnavailable

@@ -14,6 +14,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from tests.providers.waiting import until
 
 from tidelog.log.port import LogUnavailable
 from tidelog.util import liveness
@@ -65,12 +66,6 @@ def start():
 def kill(child: subprocess.Popen) -> None:
     child.kill()
     child.wait()
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
 
 
 @asynccontextmanager
