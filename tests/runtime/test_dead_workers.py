@@ -14,7 +14,8 @@ from uuid import uuid4
 
 import asyncpg
 import pytest
-from tests.cli.running import SECONDS, Installation, Process, is_alive, wait_until
+from tests.cli.running import SECONDS, Installation, Process, is_alive
+from tests.providers.waiting import wait_until
 
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition

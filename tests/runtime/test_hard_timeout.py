@@ -8,7 +8,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import Installation, is_alive, wait_until
+from tests.cli.running import Installation, is_alive
+from tests.providers.waiting import wait_until
 
 APP = """\
 import asyncio, ctypes, logging, os, re, signal, sys, threading, time

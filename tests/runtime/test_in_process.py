@@ -13,7 +13,8 @@ import asyncpg
 import httpx
 import psutil
 import pytest
-from tests.cli.running import SECONDS, Installation, Process, wait_until
+from tests.cli.running import SECONDS, Installation, Process
+from tests.providers.waiting import wait_until
 
 from tidelog import (
     App,

@@ -11,8 +11,9 @@ from threading import Event
 
 import httpx
 import pytest
-from tests.cli.running import SECONDS, Installation, Process, is_alive, wait_until
+from tests.cli.running import SECONDS, Installation, Process, is_alive
 from tests.providers.postgres_pair import running_server
+from tests.providers.waiting import wait_until
 
 SITE = """\
 import asyncio

@@ -7,7 +7,8 @@ from contextlib import closing
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import SECONDS, wait_until
+from tests.cli.running import SECONDS
+from tests.providers.waiting import wait_until
 
 from tidelog import App, Retry, Workflow
 

@@ -4,7 +4,8 @@ import signal
 import sys
 
 import pytest
-from tests.cli.running import begin, is_alive, wait_until
+from tests.cli.running import begin, is_alive
+from tests.providers.waiting import wait_until
 
 from tidelog.cli.exits import ExitCode
 

@@ -12,7 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.cli.running import Installation, is_alive, wait_until
+from tests.cli.running import Installation, is_alive
+from tests.providers.waiting import wait_until
 
 from tidelog import App, JobContext
 from tidelog.cli.exits import ExitCode

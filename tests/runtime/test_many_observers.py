@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 import psycopg
-from tests.cli.running import wait_until
+from tests.providers.waiting import wait_until
 
 WATCHERS = """
 import time

@@ -6,8 +6,9 @@ import urllib.request
 from collections import Counter
 
 from prometheus_client.parser import text_string_to_metric_families
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
 from tests.providers.ports import free_ports
+from tests.providers.waiting import wait_until
 
 from tidelog.cli.exits import ExitCode
 

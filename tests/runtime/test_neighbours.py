@@ -5,7 +5,7 @@ from contextlib import closing
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import wait_until
+from tests.providers.waiting import wait_until
 
 from tidelog import App, NewJob
 

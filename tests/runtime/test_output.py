@@ -10,7 +10,8 @@ import sys
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
-from tests.cli.running import SECONDS, STOP_SECONDS, Installation, wait_until
+from tests.cli.running import SECONDS, STOP_SECONDS, Installation
+from tests.providers.waiting import wait_until
 
 APP = """\
 import sys

@@ -15,10 +15,11 @@ from uuid import uuid4
 
 import httpx
 import pytest
-from tests.cli.running import Installation, Process, begin, wait_until
+from tests.cli.running import Installation, Process, begin
 from tests.providers.kafka_broker import Broker
 from tests.providers.ports import free_ports
 from tests.providers.postgres_pair import Server
+from tests.providers.waiting import wait_until
 
 HUNG_SECONDS = 4
 SITE = f"""\

@@ -4,7 +4,7 @@ import json
 
 import pytest
 import typer
-from tests.cli.running import wait_until
+from tests.providers.waiting import wait_until
 
 from tidelog.cli.options import parse_size
 

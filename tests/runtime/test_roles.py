@@ -18,7 +18,8 @@ from typing import Any
 
 import psutil
 import pytest
-from tests.cli.running import SECONDS, SHOP, Installation, Process, begin, is_alive, wait_until
+from tests.cli.running import SECONDS, SHOP, Installation, Process, begin, is_alive
+from tests.providers.waiting import wait_until
 
 from tidelog.cli.exits import ExitCode
 from tidelog.runtime.roles import Role, on_own_loop

@@ -9,7 +9,8 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import STOP_SECONDS, Installation, is_alive, wait_until
+from tests.cli.running import STOP_SECONDS, Installation, is_alive
+from tests.providers.waiting import wait_until
 
 APP = """\
 import fcntl
