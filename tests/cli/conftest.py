@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from tests.cli.running import Installation
 from tests.providers.postgres import create_database, drop_database
+from tests.providers.waiting import wait_until
 
 
 @pytest.fixture(scope="package")
@@ -18,6 +19,7 @@ def running(own_postgres) -> Iterator[Installation]:
         installation = Installation.at(folder)
         with installation.start("up", "shop:app", "--quarantine-after", "0") as process:
             process.expect("Tidelog is up")
+            wait_until(lambda: "greetings" in installation.run("workers").stdout)  # or an enqueue would warn
             yield installation
             process.stop()
 

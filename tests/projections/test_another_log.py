@@ -13,7 +13,7 @@ import pytest
 from tests.at_work import at_work
 from tests.log.memory import MemoryLog, MemoryStore
 from tests.projections.log import BOUND, TOPICS, ExpiringStore, log_of, project, reach, until, write
-from tests.projections.story import PARTITION, Story, records_of
+from tests.projections.story import PARTITION, Story, at_start, records_of
 from tests.projections.tables import Tables
 
 from tidelog.log.port import Cleanup, Log, NewRecord
@@ -37,7 +37,7 @@ async def error_of(log: Log, projection: Projection, error: type[TidelogError] =
     """The error with which a projector ends, because all its partitions have stopped."""
     with pytest.raises(error) as raised:
         async with asyncio.timeout(BOUND):
-            await Projector(log, TOPICS, projection).run(asyncio.Event())
+            await Projector(log, TOPICS, projection, clock=at_start).run(asyncio.Event())
     return str(raised.value)
 
 
@@ -59,9 +59,8 @@ async def test_nothing_is_read_from_another_log(
     await project(await log_of(Story(), old, Story(Partition(2))), projection, old)
     before = await tables.everything()
     unread = [story_of(1, "unread", Partition(number)) for number in (0, 2)]
-    projector = Projector(
-        await log_of(unread[0], story_of(length, "new", Partition(1)), unread[1]), TOPICS, projection
-    )
+    log = await log_of(unread[0], story_of(length, "new", Partition(1)), unread[1])
+    projector = Projector(log, TOPICS, projection, clock=at_start)
     with pytest.raises(error) as raised:
         async with asyncio.timeout(BOUND):
             await projector.run(asyncio.Event())
