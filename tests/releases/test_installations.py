@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 import asyncpg
 import pytest
 from rocksdict import Options, Rdict
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 from tests.releases import depot, library, newsroom, sagas, studio, travel, vault
 from tests.releases.checkout import ROOT
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations

@@ -11,6 +11,7 @@ from tests.cli.running import Installation
 from tests.projections.log import BOUND
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
+from tests.providers.waiting import until
 from tests.releases.stored import RELEASES
 from tests.releases.test_migrations import output_of
 from tests.releases.test_roles import role  # noqa: F401
@@ -68,26 +69,12 @@ async def build(dsn, said=None):
 
 async def held_build(tables):
     """Wait until a build waits for a transaction. Returns the process id of its session."""
-    async with asyncio.timeout(BOUND):
-        while not (found := await tables.tuples(HELD_BUILDS)):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    found = await until(lambda: tables.tuples(HELD_BUILDS))
     return found[0][0]
 
 
 async def is_valid(tables):
     return [valid for _, valid in await tables.tuples(STATE)] == [True]
-
-
-async def until_valid(tables):
-    async with asyncio.timeout(BOUND):
-        while not await is_valid(tables):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
-async def until_said(said, text):
-    async with asyncio.timeout(BOUND):
-        while text not in str(said):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 def through(pooler, dsn):
@@ -120,7 +107,7 @@ async def test_up_starts_and_runs_jobs_while_it_builds_the_index(postgres_dsn, s
                     job_id = await client.enqueue("greet", {"name": "Ada"}, queue="greetings")
                     assert (await client.wait(job_id, BOUND)).output_value == "hello Ada"
                 assert not await is_valid(tables)
-            await until_valid(tables)
+            await until(lambda: is_valid(tables))
             up.stop()
 
 
@@ -151,7 +138,7 @@ async def test_an_index_that_an_operator_builds_is_awaited_and_accepted(tables, 
             await held_build(tables)
             ((theirs, _),) = await tables.tuples(STATE)
             building = asyncio.create_task(build(postgres_dsn, said))
-            await until_said(said, name)
+            await until(lambda: name in str(said))
         await asyncio.gather(by_hand, building)
     assert await tables.tuples(STATE) == [(theirs, True)]
 
@@ -186,7 +173,7 @@ async def test_a_build_outlasts_the_process_that_began_it(tables, postgres_dsn):
         await asyncio.wait([building])
         await tables.rows("SELECT pg_sleep(2.5)")  # the server looks for Tidelog's other clients every 2 s
         assert await tables.tuples(HELD_BUILDS) == [(builder,)]
-    await until_valid(tables)
+    await until(lambda: is_valid(tables))
 
 
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pgbouncer"])
@@ -197,8 +184,7 @@ async def test_processes_that_start_at_once_build_the_index_once(tables, postgre
         building = asyncio.gather(*(build(dsn, each) for each in said))
         await held_build(tables)
         ((first, _),) = await tables.tuples(STATE)
-        for each in said:
-            await until_said(each, name)
+        await until(lambda: all(name in str(each) for each in said))
         async with await Projection.connect(dsn) as projection:
             await projection.apply(batch_of(Story().enqueue()))
             assert await projection.job(JOB) is not None

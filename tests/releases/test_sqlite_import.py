@@ -10,7 +10,8 @@ from contextlib import closing
 import psycopg
 import pytest
 from tests.at_work import at_work
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation
+from tests.providers.waiting import wait_until
 from tests.releases.stored import Release
 
 from tidelog.client.client import Client

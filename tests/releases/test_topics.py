@@ -6,7 +6,8 @@ import asyncio
 import signal
 
 import pytest
-from tests.cli.running import PROCESS_SECONDS, Installation, wait_until
+from tests.cli.running import PROCESS_SECONDS, Installation
+from tests.providers.waiting import wait_until
 from tests.releases import depot
 from tests.releases.broker import running_broker, settings_of
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES

@@ -25,7 +25,8 @@ _READS_FILES = re.compile(
 )
 _REGISTERS_NOTHING = re.compile(r"(pytest\.fixture|dataclass|(async)?contextmanager|cache)\b(?!.*autouse)")
 _PROVIDES = re.compile(
-    r"tests/(providers/.*|cli/running\.py:(Process|wait_until|\w*SECONDS)|monitor/conftest\.py:[Ss]ite)"
+    r"tests/(providers/.*|cli/running\.py:(Process|wait_until|\w*SECONDS)|monitor/conftest\.py:[Ss]ite"
+    r"|client/core_engine\.py:until)"
 )
 """The helpers that only start servers and processes, or wait for them."""
 _SLOW = "@pytest.mark.slow"
