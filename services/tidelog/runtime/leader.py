@@ -4,8 +4,8 @@ Leading saves connections, and guards nothing: consumer groups and the fence mak
 So a process that cannot use the lock file simply leads.
 
 While the leader is alive but does not work, one other process runs the roles too, the *deputy*. It holds a
-second lock file, so a fault that all processes share starts the roles only twice. Its own worker must reach
-the log, so an outage of the log starts no deputy at all.
+second lock file, so a fault that all processes share starts the roles only twice. Only a process whose worker
+reaches the log becomes the deputy, so an outage of the log starts none.
 
 Each process is a *candidate*, which chooses one of three states ten times a second:
 

@@ -10,23 +10,27 @@ a limit for a job that is due. So a job is cancelled only after the selected job
 3. The Leased jobs, whose workers are asked to stop. No selected job is left to take their place.
 4. Sweeps through all these states, until a sweep finds nothing to cancel. A job that runs or fails meanwhile
    moves within the list, past the cursor or into an earlier stage, and only a sweep finds it there.
+   The sweeps also end if Postgres lags, and after `_MAX_SWEEPS` if the cancel has a snapshot.
 
 Stages 1 to 3 begin with the latest job, and are left out if the filters do not name their state. A sweep
 begins with the earliest job, since jobs mostly move forward.
 
 **Phases.** A stage goes page by page, and each page passes through five phases:
 
-1. Read the page from Postgres. Undos are *spared*: they are counted, but left to clean up after their job.
+1. Read the page from Postgres. Undos, which reverse the work of another job, are *spared*: they are counted,
+   and keep running.
 2. Select the jobs that already matched at the snapshot. The others are only counted, as `newer`.
 3. Order them in *waves*, because jobs of one state may also wait for each other. A job comes after all
-   selected jobs that wait for it, even if these have to be fetched from other pages. A caller brings its
-   children along, because its end would take them out of the list uncounted.
+   selected jobs that wait for it, even if these have to be fetched from other pages. A caller waits for its
+   children, so it goes first. Its end also ends them, so its selected children are cancelled and counted
+   with it.
 4. Send the waves, each only after the replies to the one before it.
 5. Advance the cursor past the page, and after the last page to the next stage.
 
 Only phase 4 changes jobs, so phases 1 to 3 are repeated with a smaller page until it fits the call's limit.
-If the limit still ends a call between two commands, the cursor stays before the page. The next call then
-plans the rest of that page again, so the order also holds across calls.
+Jobs that were fetched from other pages may still exceed the limit. The call then ends between two commands,
+and the cursor stays before the page. The next call plans the rest of that page again, so the order also holds
+across calls.
 
 The order protects only the selected jobs, and only from this cancel: a due job may still get a worker that
 was free anyway. The contract lists the other exceptions.

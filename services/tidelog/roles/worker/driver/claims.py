@@ -3,7 +3,7 @@
 There are three ways to ask:
 
 - A *claim* asks for jobs, and the engine replies at once. It reserves a slot for each job. Each free slot is
-  claimed once, so only prefetched jobs are granted without a slot.
+  claimed once, so only prefetched jobs and the grants of abandoned claims come without a slot.
 - A *watch* waits at the engine, gets no job and needs no slot. Its reply announces a due job, which the
   worker then claims. So a worker that has died is only told of jobs.
 - A *long poll* is a claim that waits at the engine, which saves that round trip. It reserves one slot, or all
@@ -18,6 +18,8 @@ The state of a queue decides which way is used. `QueueState` shows what moves a 
 | ANNOUNCED       | one claim, for one job                       | one long poll for each such queue     |
 | BACKLOG         | claims for all free slots                    | one long poll for all such queues     |
 | LASTING_BACKLOG | claims for all free slots                    | all long polls                        |
+
+An IDLE queue also gets a long poll at the start, if each queue can have a slot, and always in the harness.
 
 Several claims may be open for a backlog, so that new jobs arrive while others are reported. Queues with a
 backlog are served in rotation, by whole claims, since each partition that is asked commits a transaction of
@@ -51,8 +53,8 @@ _POLL_SECONDS = 2.0
 """How long a long poll waits at most, and so for how long a dead worker can still get jobs. For as long, a
 queue counts as having just had a job."""
 _WATCH_SECONDS = 15.0
-"""How long a watch waits. No queue goes longer without a command, because `inspection/active_workers.py`
-finds the workers by their commands."""
+"""How long a watch waits. Unless a reply is overdue, no queue goes longer without a command, because
+`inspection/active_workers.py` finds the workers by their commands."""
 _MAX_MISSES = 3
 """After so many claims in a row without a job, all queues that are believed to have one are rechecked."""
 _BACKOFF_SECONDS = 0.5
@@ -172,7 +174,10 @@ class Claims:
         return outgoing
 
     def end_polls(self, now: float) -> list[Outgoing]:
-        """Replace all long polls by watches. The engines then reply, which frees their slots."""
+        """Replace the long polls by watches. The engines then reply, which frees their slots.
+
+        A long poll has to run out if its engine has no watches, or if its queue has a backoff.
+        """
         return self._replace_polls(self._sent.polled_queues(), now)
 
     def withdraw(self, now: float) -> list[Outgoing]:
@@ -236,7 +241,7 @@ class Claims:
 
     def fall_back(self, reply: InvalidReply) -> bool:
         """Take a rejection. Returns whether an engine of an earlier release explains it."""
-        queue = None if reply.command_id is None else self._queue_if_new_fields(reply.command_id)
+        queue = None if reply.command_id is None else self._queue_if_old_engine_may_reject(reply.command_id)
         if queue is None:
             return reply.field == "watch"  # a newer command has replaced that watch
         self._commands.note_old_engine(queue.partition, reply.message)
@@ -302,7 +307,7 @@ class Claims:
                 queue.was_rechecked = True
                 queue.ask_at_once = True
 
-    def _queue_if_new_fields(self, command_id: CommandId) -> ServedQueue | None:
+    def _queue_if_old_engine_may_reject(self, command_id: CommandId) -> ServedQueue | None:
         """The queue of a known claim or watch, unless the command had only what all releases accept."""
         claim = self._sent.get(command_id)
         if claim is None:

@@ -40,7 +40,7 @@ class QueueState(Enum):
     BACKLOG = auto()
     """A claim has got jobs, and has left further due jobs."""
     LASTING_BACKLOG = auto()
-    """That has happened at least twice in a row."""
+    """That has happened again during the same backlog."""
 
 
 @dataclass(slots=True, eq=False)
