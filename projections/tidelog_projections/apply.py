@@ -157,7 +157,16 @@ async def apply(
         SequenceGap: an event of the partition is missing. Nothing was written.
         Unstorable: Postgres cannot store a value in the events. Nothing was written.
     """
-    writer = _BatchWriter(connection, batch, schema, history, archive, now, due_or_leased_at, names)
+    writer = _BatchWriter(
+        connection,
+        batch,
+        schema=schema,
+        history=history,
+        archive=archive,
+        now=now,
+        due_or_leased_at=due_or_leased_at,
+        names=names,
+    )
     try:
         if live is not None:
             # A new job has a row if the purge of an earlier one with its id was rejected.

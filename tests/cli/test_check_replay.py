@@ -25,6 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from pydantic import BaseModel
+from tests.providers import waiting
 
 from tidelog import App, GiveUp, JobContext, StepFailed, StrictContext, TryAgain
 from tidelog.encryption import Encryption, Keys
@@ -326,8 +327,11 @@ def shop(running, tmp_path_factory) -> Iterator[Installation]:
     assert shop.run("init").exit_code == 0
 
     async def until(client, name, condition):
-        while (job := await client.get(f"{QUEUE}/{name}")) is None or not condition(job):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+        async def holds():
+            job = await client.get(f"{QUEUE}/{name}")
+            return job is not None and condition(job)
+
+        await waiting.until(holds, SECONDS)
 
     async def fill(app):
         stop, settings = StopRequest(), WorkerSettings(queues=(QUEUE,), grace_seconds=0)

@@ -137,7 +137,16 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         when = _when(name, delay, due)
         settings, encryption = settings_and_encryption(app)
         call = _Invocation(
-            name, done, settings, encryption, actor, timeout, generation, when, dry_run, as_json
+            name=name,
+            done=done,
+            settings=settings,
+            encryption=encryption,
+            actor=actor,
+            timeout=timeout,
+            generation=generation,
+            when=when,
+            dry_run=dry_run,
+            as_json=as_json,
         )
         if job_id is None:
             result = await _change_all(call, filters, limit, snapshot)
@@ -239,10 +248,13 @@ def _check_selection(
         )
 
 
-def _step_options(job_id: str | None, **options: str | bool | None) -> dict[str, object]:
+def _step_options(
+    job_id: str | None, *, from_step: str | None, fresh: bool, retry_failed: bool, drop_undos: bool
+) -> dict[str, object]:
     """Those of the options about the steps of one job that were given. Raises `UsageError`."""
-    if options["drop_undos"] and job_id is None:
+    if drop_undos and job_id is None:
         raise UsageError("--drop-undos needs a job id.")
+    options = {"from_step": from_step, "fresh": fresh, "retry_failed": retry_failed, "drop_undos": drop_undos}
     given: dict[str, object] = {name: value for name, value in options.items() if value not in (None, False)}
     if given and (job_id is None or len(given) > 1):
         raise UsageError("--from-step, --fresh and --retry-failed need a job id, and exclude each other.")

@@ -209,7 +209,15 @@ async def supervise_processes(
     Raises:
         ProcessFailed: a process exited before it was ready.
     """
-    shared = _Supervision(arguments, stop, grace_seconds, kill_groups, on_message, watch, may_finish)
+    shared = _Supervision(
+        arguments=arguments,
+        stop=stop,
+        grace_seconds=grace_seconds,
+        kill_groups=kill_groups,
+        on_message=on_message,
+        watch=watch,
+        may_finish=may_finish,
+    )
     slots = [
         _ProcessSlot(shared, None if metrics_folder is None else metrics_folder / str(number))
         for number in range(count)

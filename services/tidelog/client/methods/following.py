@@ -148,7 +148,7 @@ class _Follower:
             raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
 
     def _is_behind_values(self, job: FollowedJob) -> bool:
-        """After a requeue, the rows of the next attempt may be ahead of the job's row, which has ended."""
+        """Whether the job's row has ended, but its values are of a later attempt, as after a requeue."""
         return job.state.is_terminal and self._cursor.lease > job.sequence
 
     def _status_if_due(self, job: FollowedJob, keep_alive: float) -> JobStatus | None:

@@ -38,7 +38,7 @@ _WINDOW_GROWTH: Final = 8
 _RECALL_GROWTH: Final = 3
 
 
-class _ReadChangelog(NamedTuple):
+class _ChangelogRest(NamedTuple):
     """What remains to be done after the entries of jobs were read.
 
     Attributes:
@@ -198,7 +198,7 @@ class PartitionJobs:
         for job_id in self._changed:
             del jobs[job_id]
 
-    async def _add_entries(self, jobs: KnownJobs, last: Sequence) -> _ReadChangelog:
+    async def _add_entries(self, jobs: KnownJobs, last: Sequence) -> _ChangelogRest:
         """Add the jobs that the changelog has. A later entry of a job replaces an earlier one."""
         ahead: set[JobId] = set()
         position: bytes | None = None
@@ -218,7 +218,7 @@ class PartitionJobs:
                     if record.sequence > last:
                         ahead.add(record.job_id)
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
-        return _ReadChangelog(position, ahead)
+        return _ChangelogRest(position, ahead)
 
     def _job_to_keep(self, entry: bytes | None, last: Sequence) -> JobRecord | None:
         """The job of an entry, if a handler may ask for it at the event `last` or later."""
@@ -305,6 +305,7 @@ async def _rebuild_jobs(
                     jobs[window.created[key]].apply(event)
             if number % _FIRST_WINDOW == 0:
                 await asyncio.sleep(0)
+        del window  # its events would stay in memory during the next search
         end = begin
         size *= _WINDOW_GROWTH
 
