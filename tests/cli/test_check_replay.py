@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import orjson
 import pytest
 from tests.cli.running import SECONDS, Installation, is_alive
+from tests.providers import waiting
 
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.stopping import StopRequest
@@ -25,7 +26,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from pydantic import BaseModel
-from tests.providers import waiting
 
 from tidelog import App, GiveUp, JobContext, StepFailed, StrictContext, TryAgain
 from tidelog.encryption import Encryption, Keys
