@@ -89,7 +89,7 @@ async def build_indexes(postgres: Postgres, schema: Schema, say: Say) -> None:
         ProjectionError: Postgres cannot be read.
     """
     for index in await postgres.run(lambda connection: unbuilt_indexes(connection, schema)):
-        say(f"Building the index {index}. Jobs and queries continue meanwhile.")
+        say(f"Building the index {index} beside running jobs. Postgres continues if this process stops.")
         await _Build(postgres, index, say).run()
         say(f"The index {index} is built.")
 
