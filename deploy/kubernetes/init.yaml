@@ -1,4 +1,4 @@
-# Creates or upgrades the topics and the schemas. The roles wait for it.
+# Creates or upgrades the topics and the schemas. In a new installation, the roles wait for it.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -89,7 +89,7 @@ async def build_indexes(postgres: Postgres, schema: Schema, say: Say) -> None:
         ProjectionError: Postgres cannot be read.
     """
     for index in await postgres.run(lambda connection: unbuilt_indexes(connection, schema)):
-        say(f"Building the index {index} beside running jobs. Postgres continues if this process stops.")
+        say(f"Building the index {index} beside running jobs.")
         await _Build(postgres, index, say).run()
         say(f"The index {index} is built.")
 
@@ -122,6 +122,8 @@ class _Build:
                 await asyncio.sleep(_POLL_SECONDS)
                 await self._report_progress()
                 continue
+            if state is IndexState.INVALID:
+                await asyncio.sleep(_POLL_SECONDS)  # a build frees the table just before its last commit
             try:
                 await self._leave(state)
             except _OtherBegins:

@@ -317,8 +317,8 @@ async def _require_create(connection: Connection) -> None:
     if grant is not None:
         raise ProjectionRefused(
             "the role may not create schemas in this database. Tidelog needs that right, even for schemas"
-            " that exist. If another role owns Tidelog's schemas, run `tidelog init` as that role. Otherwise,"
-            f" as the owner of the database, run: {grant}"
+            " that exist. If another role owns Tidelog's schemas, run `tidelog init` or `rebuild` as that"
+            f" role. Otherwise, as the owner of the database, run: {grant}"
         )
 
 
