@@ -20,7 +20,8 @@ _RELATION: Final = re.compile(
 )
 _WIDENED: Final = re.compile(r"^ALTER TABLE (\w+) ALTER COLUMN (\w+) TYPE (\w+);$", re.MULTILINE)
 _ADDED: Final = re.compile(
-    r"^ALTER TABLE (\w+) ADD COLUMN (\w+) (\w+(?: precision)?)(?: COLLATE \"C\")?(?: GENERATED [^;]+)?"
+    r"^ALTER TABLE (\w+) ADD COLUMN (?:IF NOT EXISTS )?(\w+) (\w+(?: precision)?)"
+    r"(?: COLLATE \"C\")?(?: GENERATED [^;]+)?"
     r"( NOT NULL DEFAULT [^;]+)?; *(?:-- ([^\n]*))?$",
     re.MULTILINE,
 )

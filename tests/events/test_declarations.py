@@ -83,7 +83,7 @@ def test_each_job_field_is_in_the_command_of_sql_and_has_its_columns():
     for field in JobSpec.__struct_fields__:
         assert f'"{field}":' in functions or field == "schedule_id", f"tidelog.enqueue lacks {field}"
         for table in ("jobs", "jobs_archive") if field in LATER_FIELDS else ():
-            assert re.search(rf"ALTER TABLE {table}\s[^;]*ADD COLUMN {field} ", tables), (
+            assert re.search(rf"ALTER TABLE {table}\s[^;]*ADD COLUMN (IF NOT EXISTS )?{field} ", tables), (
                 f"{table} lacks {field}"
             )
 
