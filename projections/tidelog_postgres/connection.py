@@ -193,8 +193,8 @@ class Postgres:
         if isinstance(error, TimeoutError | asyncpg.QueryCanceledError):
             return QueryTimeout(
                 f"Postgres at {self.address} took too long for a query. Try again. If that does not help,"
-                " check the load of the server. `tidelog doctor` names a lock that is in the way, or a"
-                " missing index"
+                " check the load of the server, and whether another session holds a lock. `tidelog doctor`"
+                " names such a session, and any index that is missing"
             )
         if is_transient(error) or isinstance(error, ConnectFailed):
             return _unavailable(self.address, error)
