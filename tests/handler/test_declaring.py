@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+from inspect import signature
 from typing import Any
 
 import pytest
@@ -114,3 +116,55 @@ def test_app_name_must_be_printable() -> None:
     for name in ("", "a\nb", "x" * 101):
         with pytest.raises(DefinitionError, match="The App name"):
             App(name=name)
+
+
+def test_an_equal_declaration_is_accepted() -> None:
+    declaring = App()
+    declaring.schedule(
+        "q/s", "@hourly", "x", {"a": 1, "b": {"c": 2, "d": 3}}, tags=[("k", "v")], expires_in=60
+    )
+    declaring.schedule(
+        "q/s",
+        "0 * * * *",
+        "x",
+        {"b": {"d": 3, "c": 2}, "a": 1},
+        tags=[{"k": "v"}],
+        expires_in=timedelta(minutes=1),
+        catch_up="Skip",
+    )
+    assert len(declaring.schedules) == 1
+
+
+CHANGES = {
+    "cron": ("0 4 * * *", "cron '0 4 * * *' instead of '0 3 * * *'"),
+    "job": ("y", "wire_name 'y' instead of 'x'"),
+    "payload": ({"a": True, "b": "hunter2", "same": 0}, "a payload that differs in 'a', 'b'"),
+    "time_zone": ("Asia/Tokyo", "time_zone 'Asia/Tokyo' instead of 'UTC'"),
+    "catch_up": (CatchUp.COALESCE, "catch_up 'Coalesce' instead of 'Skip'"),
+    "no_overlap": (True, "no_overlap True instead of False"),
+    "tags": (["red"], "tags ['red'] instead of []"),
+    "retry": (Retry(2), "retry {'max_attempts': 2"),
+    "priority": (4, "priority 4 instead of 2"),
+    "expires_in": (5, "expires_in 5 instead of 60"),
+    "cancel_at_deadline": (True, "cancel_at_deadline True instead of False"),
+}
+
+
+@pytest.mark.parametrize("option", [name for name in signature(Schedule).parameters if name != "schedule_id"])
+def test_a_different_declaration_is_refused_with_its_difference(option: str) -> None:
+    declaring = App()
+    first = {"cron": "0 3 * * *", "job": "x", "payload": {"a": 1, "same": 0}, "expires_in": 60}
+    value, said = CHANGES[option]
+    declaring.schedule("q/s", **first)
+    with pytest.raises(DefinitionError) as refused:
+        declaring.schedule("q/s", **{**first, option: value})
+    assert f"again with {said}" in str(refused.value)
+    assert "hunter2" not in str(refused.value)
+
+
+def test_payloads_that_are_no_objects_are_compared_too() -> None:
+    declaring = App()
+    declaring.schedule("q/s", "@daily", "x", [1])
+    declaring.schedule("q/s", "@daily", "x", (1,))
+    with pytest.raises(DefinitionError, match="again with another payload"):
+        declaring.schedule("q/s", "@daily", "x", [True])

@@ -6,18 +6,21 @@ Putting a schedule again with the same definition changes nothing, so any number
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
-from tidelog.client.building.schedule import Schedule
+from tidelog.client.building.schedule import Schedule, definition_of
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT, CommandRefused, ScheduleNotFound, shown
 from tidelog.handler.signature import DefinitionError
 from tidelog.util.clock import Backoff, unless_stopped
+from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import ScheduleId
+from tidelog_events.jsontext import Json
 
 _logger: Final = logging.getLogger("tidelog.scheduling.declared")
 
@@ -60,13 +63,41 @@ class ScheduleRegistry:
         return schedule_id in self._schedules
 
     def add(self, schedule: Schedule) -> None:
-        """Add a schedule. Raises `DefinitionError` if the id is taken."""
+        """Add a schedule. Raises `DefinitionError` if a different schedule has its id."""
         present = self._schedules.setdefault(schedule.schedule_id, schedule)
-        if present is not schedule:
+        if present is not schedule and (differences := _differences(present, schedule)):
             raise DefinitionError(
                 f"The schedule {schedule.schedule_id!r} is declared twice: as {present.cron!r} for "
-                f"{present.wire_name!r} and as {schedule.cron!r} for {schedule.wire_name!r}. Rename one."
+                f"{present.wire_name!r}, and again with {' and '.join(differences)}. Make the declarations "
+                "equal, or rename one."
             )
+
+
+def _differences(first: Schedule, second: Schedule) -> list[str]:
+    """What the second schedule has instead of the first. Payloads may be secret, so none is quoted."""
+    before, after = definition_of(first), definition_of(second)
+    old, new = before.pop("payload"), after.pop("payload")
+    differences = [
+        f"{name} {after[name]!r} instead of {value!r}"
+        for name, value in before.items()
+        if value != after[name]
+    ]
+    if isinstance(old, dict) and isinstance(new, dict):
+        changed = sorted({key for key, _ in _entries(old) ^ _entries(new)})
+        if changed:
+            differences.append(f"a payload that differs in {first_few([shown(key) for key in changed])}")
+    elif _canonical(old) != _canonical(new):
+        differences.append("another payload")
+    return differences
+
+
+def _entries(payload: Mapping[str, Json]) -> set[tuple[str, str]]:
+    return {(key, _canonical(value)) for key, value in payload.items()}
+
+
+def _canonical(value: Json) -> str:
+    """Equal for equal JSON. Python's own comparison would take `true` for 1."""
+    return json.dumps(value, sort_keys=True)
 
 
 class ScheduleSync:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Final, Literal, NewType, Self, TypeAlias, TypeVar
 
@@ -15,6 +15,7 @@ from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
 from tidelog.util.annotations import hinted_class, signature_of
+from tidelog.util.declarations import conflict, name_of
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, WithoutMessages
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
@@ -182,12 +183,12 @@ class ObserverRegistry:
         return len(self._definitions)
 
     def add(self, definition: ObserverDefinition) -> None:
-        """Register an observer. Raises `BadObserver` if its id is in use."""
+        """Register an observer. Raises `BadObserver` if a different observer has its id."""
         existing = self._definitions.setdefault(definition.observer_id, definition)
-        if existing is not definition:
+        if remedy := conflict(_declaration(existing), _declaration(definition), key="id"):
             raise BadObserver(
-                f"Two observers have the id {definition.observer_id!r}: {_name_of(existing.function)} and "
-                f"{_name_of(definition.function)}. Give one of them another id."
+                f"Two observers have the id {definition.observer_id!r}: {name_of(existing.function)} and "
+                f"{name_of(definition.function)}. {remedy}"
             )
 
     def select(self, ids: Iterable[str], *, others: Collection[str] = ()) -> list[ObserverDefinition]:
@@ -236,9 +237,9 @@ def declare_observer(
 
     def decorate(function: HandlerT) -> HandlerT:
         if _is_generator(function):
-            raise BadObserver(f"{_name_of(function)}, the handler of {subject}, contains `yield`. Remove it.")
+            raise BadObserver(f"{name_of(function)}, the handler of {subject}, contains `yield`. Remove it.")
         if shared_loop and not _is_async(function):
-            raise BadObserver(f"{subject} has shared_loop, so {_name_of(function)} must be an `async def`.")
+            raise BadObserver(f"{subject} has shared_loop, so {name_of(function)} must be an `async def`.")
         register(
             ObserverDefinition(
                 observer_id=ObserverId(observer_id),
@@ -316,13 +317,21 @@ def _parameters_of(function: Handler, subject: str) -> tuple[Parameter, ...]:
     if not is_positional or sorted(parameters) not in _SIGNATURES:
         raise BadObserver(
             f"The handler of {subject} must take the transition, a parameter annotated ObserverContext, or "
-            f"both. {_name_of(function)} takes {', '.join(each.name for each in required) or 'nothing'}."
+            f"both. {name_of(function)} takes {', '.join(each.name for each in required) or 'nothing'}."
         )
     return tuple(parameters)
 
 
-def _name_of(function: Handler) -> str:
-    return f"{getattr(function, '__module__', '?')}.{getattr(function, '__qualname__', repr(function))}"
+def _declaration(definition: ObserverDefinition) -> dict[str, object]:
+    """The function of an observer, and the options of `App.observer`."""
+    return {
+        "function": definition.function,
+        **asdict(definition.filter),
+        "start": definition.start,
+        "timeout": definition.timeout,
+        "retry": definition.retry,
+        "shared_loop": definition.shared_loop,
+    }
 
 
 def _as_tuple(subject: str, option: str, given: Iterable[TagFilter]) -> tuple[TagFilter, ...]:

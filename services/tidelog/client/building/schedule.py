@@ -133,3 +133,9 @@ class Schedule:
 
     def __repr__(self) -> str:
         return f"Schedule({self.schedule_id!r}, {self.cron!r}, {self.wire_name!r})"
+
+
+def definition_of(schedule: Schedule) -> dict[str, Json]:
+    """The fields of a schedule as JSON values, including those that have their default."""
+    fields = schedule._fields
+    return {**fields, "catch_up": str(fields["catch_up"])}

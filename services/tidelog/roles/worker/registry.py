@@ -11,6 +11,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.definitions import JOIN, AnyJobDefinition
 from tidelog.handler.hooks import ThreadHook
 from tidelog.handler.signature import DefinitionError
+from tidelog.util.declarations import conflict, name_of
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
@@ -105,16 +106,16 @@ class JobRegistry:
         return {each.wire_name: each.retry for each in self if each.retry != DEFAULT_RETRY}
 
     def add(self, definition: AnyJobDefinition) -> None:
-        """Register a job.
+        """Register a job. An equal declaration changes nothing.
 
         Raises:
-            DefinitionError: another job has the same wire name.
+            DefinitionError: a different job has the same wire name.
         """
         existing = self._definitions.setdefault(definition.wire_name, definition)
-        if existing is not definition:
+        if remedy := conflict(_declaration(existing), _declaration(definition), key="name"):
             raise DefinitionError(
-                f"The wire name {definition.wire_name!r} has two handlers, {_path(existing)} and "
-                f"{_path(definition)}. Give one of them another name."
+                f"The wire name {definition.wire_name!r} has two handlers, {name_of(existing.function)} and "
+                f"{name_of(definition.function)}. {remedy}"
             )
 
     def takes_sets(self, wire_name: str) -> bool:
@@ -134,7 +135,21 @@ class JobRegistry:
         return definition
 
 
-def _path(definition: AnyJobDefinition) -> str:
-    function = definition.function
-    module = getattr(function, "__module__", "?")
-    return f"{module}.{getattr(function, '__qualname__', repr(function))}"
+def _declaration(definition: AnyJobDefinition) -> dict[str, object]:
+    """The function of a job, and the options of `App.job` or `App.chunk`."""
+    chunking = definition.chunking
+    return {
+        "function": definition.function,
+        "queue": definition.queue,
+        "retry": definition.rules,
+        "timeout": definition.timeout,
+        "source": definition.source,
+        "sink": definition.sink,
+        "record_failures": definition.record_failures,
+        "version": definition.version,
+        "removed_steps": definition.removed_steps,
+        "emits": definition.emits and definition.emits.hint,
+        "size": chunking and chunking.size,
+        "wait": chunking and chunking.wait,
+        "calls": chunking and chunking.calls,
+    }
