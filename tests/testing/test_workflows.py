@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tidelog import App, JobContext, JobState, Retry, TooManyParents, Workflow
+from tidelog import App, JobContext, JobState, NewJob, ObserverContext, Retry, TooManyParents, Workflow
 from tidelog.cli.workflow import draw
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing import Harness
@@ -198,3 +198,39 @@ async def test_similar_steps_of_a_large_workflow_share_a_row() -> None:
         "✗  work (40)  1 DeadLettered, 39 Succeeded: ValueError: part-7 is broken",
         "-  sum        Cancelled",
     ]
+
+
+@pytest.mark.parametrize("mode", ["OnSuccess", "OnAnyTerminal"])
+async def test_the_remedy_for_too_many_parents_is_a_workflow(mode: str) -> None:
+    async with Harness(app) as h:
+        parents = [await h.enqueue(work.job(), key=f"part-{number}") for number in range(17)]
+        with pytest.raises(TooManyParents, match=r"pass their ids to `Workflow\.add` as `after`"):
+            await h.enqueue(work.job(), parents=parents, mode=mode)
+        workflow = Workflow("sum")
+        workflow.add("last", work.job(), after=parents, mode=mode)
+        await h.start_workflow(workflow)
+        await h.run_until_idle()
+        assert (len(ran), ran[-1]) == (18, "last")
+
+
+async def test_the_remedy_for_too_many_parents_of_a_failure_hook_is_an_observer() -> None:
+    watching, failed = App(), []
+    watching.job("work", retry=Retry(max_attempts=1))(work.function)
+    workflow = Workflow("big")
+    parts = [workflow.add(f"part-{number}", work.job()) for number in range(17)]
+    remedy = r'in a `Workflow` too.* an observer with states=\["DeadLettered", "Quarantined"\]'
+    with pytest.raises(TooManyParents, match=remedy):
+        workflow.add("hook", work.job(), after=parts, mode="OnFailure")
+    with pytest.raises(TooManyParents, match=remedy):
+        NewJob(work.job(), parents=parts, mode="OnFailure")
+
+    @watching.observer("hook", states=["DeadLettered", "Quarantined"])
+    async def hook(ctx: ObserverContext) -> None:
+        job = await ctx.job()
+        failed.append(job and job.workflow_id)
+
+    broken.add("part-3")
+    async with Harness(watching) as h:
+        await h.start_workflow(workflow)
+        await h.run_until_idle()
+    assert failed == [workflow.id]

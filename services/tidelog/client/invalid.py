@@ -7,6 +7,7 @@ from typing import ClassVar, Final
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import Result
+from tidelog_events.states import DependencyMode
 
 _SHOWN_CHARS: Final = 60
 
@@ -112,10 +113,16 @@ class TooManyParents(CommandRefused):
 
     result = Result.TOO_MANY_PARENTS
 
-    def __init__(self, job_id: str, count: int) -> None:
-        super().__init__(
-            f"{job_id} has {count} parents; the limit is {MAX_PARENTS}. A job of a `Workflow` can have more."
-        )
+    def __init__(self, job_id: str, count: int, *, mode: DependencyMode = DependencyMode.ON_SUCCESS) -> None:
+        if mode == DependencyMode.ON_FAILURE:
+            remedy = (
+                "With the mode OnFailure, it applies in a `Workflow` too. To act when any job of a workflow "
+                'fails, declare an observer with states=["DeadLettered", "Quarantined"], which finds the '
+                "`workflow_id` in `await ctx.job()`."
+            )
+        else:
+            remedy = "To wait for more jobs, pass their ids to `Workflow.add` as `after`."
+        super().__init__(f"{job_id} has {count} parents; the limit is {MAX_PARENTS}. {remedy}")
         self.job_id = job_id
         self.count = count
         self.bound = MAX_PARENTS

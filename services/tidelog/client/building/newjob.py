@@ -279,7 +279,7 @@ class NewJob:
         )
         self.parents: Sequence[str] = self._command.parents
         self.store_settings = request.store_settings
-        text = self._payload = _check_limits(self, request.payload)
+        text = self._payload = _check_limits(self, request.payload, self._command.mode)
         self.needs_store = len(text) > MAX_PAYLOAD_BYTES or text.startswith(REFERENCE_START)
 
     @property
@@ -513,7 +513,7 @@ def _encoded_tag(tag: TagLike) -> Json:
         raise InvalidCommand("tags", f'a tag is {tag!r}; it must be "label" or {{"key": "value"}}') from None
 
 
-def _check_limits(job: NewJob, payload: bytes) -> JsonBytes:
+def _check_limits(job: NewJob, payload: bytes, mode: DependencyMode) -> JsonBytes:
     """Check the limits in the contract's order, and return the payload."""
     if len(payload) > MAX_PAYLOAD_BYTES:
         # Engines measure the payload in their own encoding, which may have shorter numbers than ours.
@@ -523,7 +523,7 @@ def _check_limits(job: NewJob, payload: bytes) -> JsonBytes:
     if len(job.wire_name) > MAX_WIRE_NAME_CHARS:
         raise WireNameTooLong(job.job_id, job.wire_name)
     if len(job.parents) > MAX_PARENTS:
-        raise TooManyParents(job.job_id, len(job.parents))
+        raise TooManyParents(job.job_id, len(job.parents), mode=mode)
     return JsonBytes(payload)
 
 

@@ -57,7 +57,8 @@ class Workflow:
                 `<queue>/<workflow id>:<name>`, with at most 100 characters after the queue.
             job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
             payload: any JSON value. Only with a wire name.
-            after: any number of jobs to wait for: names in this workflow, or ids of any jobs.
+            after: the jobs to wait for: names in this workflow, or ids of any jobs. Only the mode `OnFailure`
+                limits their number.
             options: the options of `NewJob`, except for `key`, `parents` and `workflow_id`. `mode` says what
                 happens if one of the jobs in `after` fails. With `batch=True`, the job waits for the jobs
                 that name it in `member_of`, and for the follow-ups that these add to the batch.

@@ -269,6 +269,6 @@ def result_of(job: NewJob, reply: Reply) -> str | TidelogError:
         case Result.WIRE_NAME_TOO_LONG:
             return WireNameTooLong(job.job_id, job.wire_name)
         case Result.TOO_MANY_PARENTS:
-            return TooManyParents(job.job_id, len(job.parents))
+            return TooManyParents(job.job_id, len(job.parents), mode=job.command().mode)
         case _:
             return unexpected_reply(reply, f"enqueue of {job.job_id}")
