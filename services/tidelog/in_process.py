@@ -114,8 +114,8 @@ def _worker_settings(options: dict[str, Any]) -> WorkerSettings:
         )
     if options.get("queues") is not None and not options["queues"] and options.get("weights") is None:
         _logger.warning(
-            "queues is empty, so this worker serves all queues. To run no jobs in this process, use "
-            "app.client(), and run `tidelog up` beside it."
+            "queues is empty, so this worker serves all queues that the application declares. To run no jobs "
+            "in this process, use app.client(), and run `tidelog up` beside it."
         )
     return WorkerSettings(**options)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -197,3 +198,9 @@ def test_help_is_wrapped_where_the_terminal_ends(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("COLUMNS", "80")
     shown = CliRunner().invoke(app, ["up", "--help"]).output
     assert " Both are created if they are missing." in shown
+
+
+@pytest.mark.parametrize("command", ["up", "worker"])
+def test_the_help_says_which_queues_are_served_by_default(tmp_path: Path, command: str) -> None:
+    words = re.findall(r"\w+", Installation.at(tmp_path).run(command, "--help").stdout)
+    assert "leaves out a queue that is only chosen at the enqueue" in " ".join(words)

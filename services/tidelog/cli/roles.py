@@ -56,7 +56,12 @@ _READY_SECONDS: Final = 10.0
 """How long `tidelog up` waits for its engine. One slow partition must not hold up the jobs of all others."""
 
 QueuesOption = Annotated[
-    str | None, typer.Option(metavar="A,B", help="Queues to serve, by priority. Default: all.")
+    str | None,
+    typer.Option(
+        metavar="A,B",
+        help="Queues to serve, by priority. Default: the queues that the application declares, with equal "
+        "shares. This leaves out a queue that is only chosen at the enqueue.",
+    ),
 ]
 WeightsOption = Annotated[
     str | None, typer.Option(metavar="A=6,B=3", help="Queues to serve, each with its share of the work.")
