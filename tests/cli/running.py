@@ -150,7 +150,7 @@ class Installation:
         changed = {f"TIDELOG_{name.upper()}": value for name, value in settings.items()}
         return replace(self, variables={**self.variables, **changed})
 
-    def run(self, *arguments: str, typed: str | None = None) -> Result:
+    def run(self, *arguments: str, typed: str | bytes | None = None) -> Result:
         """Run a command in this process. `typed` is its standard input."""
         return CliRunner().invoke(app, arguments, typed, env=dict(self.variables))
 

@@ -377,11 +377,12 @@ async def _change_all(
 
 def _read_ids(arguments: list[str]) -> list[JobId]:
     """The ids, each once. All of them are checked before any job is touched."""
+    from tidelog.cli.piped_ids import piped_ids
     from tidelog.client.building.checking import check_job_id
 
-    piped = sys.stdin.read().removeprefix("\ufeff").split() if "-" in arguments else []
-    texts = (text for each in arguments for text in (piped if each == "-" else [each]))
-    return [check_job_id(text) for text in dict.fromkeys(texts)]
+    piped = piped_ids(sys.stdin.buffer.read()) if "-" in arguments else []
+    job_ids = (job_id for each in arguments for job_id in (piped if each == "-" else [check_job_id(each)]))
+    return list(dict.fromkeys(job_ids))
 
 
 async def _change_named(call: _Invocation, job_ids: list[JobId]) -> BulkResult:
