@@ -1,18 +1,27 @@
-"""Lays out the jobs of a workflow from left to right, with few crossing lines. It does no I/O."""
+"""Lays out the jobs of a workflow from left to right, with few crossing lines. It does no I/O.
+
+No line passes behind a node. Lines bend only in the gaps between the columns, and cross a column in a
+horizontal *lane* that is free of nodes. All long lines of a parent share one lane, so the size of the drawing
+does not depend on their length.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog_events.workflow_record import JobGroup
 
 WIDTH: Final = 172
 HEIGHT: Final = 44
 _GAP: Final = 32
-_ROW: Final = HEIGHT + 14
+_COLUMN: Final = WIDTH + _GAP
+_CLEARANCE: Final = 8
+"""The least distance of a lane from nodes and from other lanes."""
+_ROW: Final = HEIGHT + 2 * _CLEARANCE + 2
+"""One lane fits between two nodes, even after their positions are rounded."""
 _SWEEPS: Final = 8
 
 
@@ -21,18 +30,32 @@ class Node:
     """A group of jobs. `x` and `y` are its upper left corner."""
 
     group: JobGroup
-    x: float
-    y: float
+    x: int
+    y: int
 
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """What to draw. `lines` are the paths of SVG that connect the nodes."""
+    """What to draw.
+
+    Attributes:
+        lanes: paths of SVG that lead from a parent to the last column before its farthest child.
+        arrows: for each node with parents, a path of SVG that leads to it from these, or from their lanes.
+    """
 
     nodes: list[Node]
-    lines: list[str]
+    lanes: list[str]
+    arrows: list[str]
     width: int
     height: int
+
+
+class _GraphLane(NamedTuple):
+    """A lane at the height `y`, with the columns of its parent and of the farthest child."""
+
+    y: int
+    first: int
+    last: int
 
 
 def part_of(groups: Sequence[JobGroup], start: int, size: int) -> list[JobGroup]:
@@ -50,17 +73,46 @@ def part_of(groups: Sequence[JobGroup], start: int, size: int) -> list[JobGroup]
 
 
 def draw(groups: Sequence[JobGroup]) -> Graph:
-    """Place groups that come in the order of `WorkflowRecord.groups`.
-
-    Each group is to the right of its parents. A column is sorted by the mean position of the neighbours.
-    """
-    columns: list[list[int]] = []
+    """Place groups that come in the order of `WorkflowRecord.groups`, each to the right of its parents."""
+    if not groups:
+        return Graph([], [], [], 0, 0)
     column_of: list[int] = []
-    for number, group in enumerate(groups):
-        place = max((column_of[parent] + 1 for parent in group.parents), default=0)
-        column_of.append(place)
-        if place == len(columns):
-            columns.append([])
+    for group in groups:
+        column_of.append(max((column_of[parent] + 1 for parent in group.parents), default=0))
+    middles = [round(row * _ROW) for row in _rows(groups, column_of)]
+    lanes = _lanes(groups, column_of, middles)
+
+    heights = [lane.y for lane in lanes.values()]
+    top = min([min(middles) - HEIGHT // 2, *heights]) - 1
+    bottom = max([max(middles) + HEIGHT // 2, *heights]) + 1
+    middles = [y - top for y in middles]
+    lanes = {number: lane._replace(y=lane.y - top) for number, lane in lanes.items()}
+
+    def arrow(child: int) -> str:
+        gap = column_of[child] - 1
+        parents = sorted(groups[child].parents)
+        starts = (middles[each] if column_of[each] == gap else lanes[each].y for each in parents)
+        return "".join(_bend(gap, start, middles[child]) for start in starts)
+
+    return Graph(
+        nodes=[
+            Node(group, _left(column_of[number]), middles[number] - HEIGHT // 2)
+            for number, group in enumerate(groups)
+        ],
+        lanes=[
+            f"{_bend(lane.first, middles[number], lane.y)}H{_left(lane.last) - _GAP}"
+            for number, lane in lanes.items()
+        ],
+        arrows=[arrow(number) for number, group in enumerate(groups) if group.parents],
+        width=_left(max(column_of)) + WIDTH + 1,
+        height=bottom - top,
+    )
+
+
+def _rows(groups: Sequence[JobGroup], column_of: list[int]) -> list[float]:
+    """The row of each group. A column is sorted by the mean position of the neighbours."""
+    columns: list[list[int]] = [[] for _ in range(max(column_of) + 1)]
+    for number, place in enumerate(column_of):
         columns[place].append(number)
     rows = [float(columns[column_of[number]].index(number)) for number in range(len(groups))]
     for sweep in range(_SWEEPS):
@@ -72,14 +124,7 @@ def draw(groups: Sequence[JobGroup]) -> Graph:
                 wanted[number] = sum(rows[each] for each in near) / len(near) if near else rows[number]
             column.sort(key=wanted.__getitem__)
             _spread(column, wanted, rows)
-    top = min(rows, default=0.0)
-    nodes = [
-        Node(group, column_of[number] * (WIDTH + _GAP) + 1, (rows[number] - top) * _ROW + 1)
-        for number, group in enumerate(groups)
-    ]
-    lines = [_line(nodes[parent], node) for node in nodes for parent in sorted(node.group.parents)]
-    height = max((node.y for node in nodes), default=0) + HEIGHT + 2
-    return Graph(nodes, lines, len(columns) * (WIDTH + _GAP) - _GAP + 2, round(height))
+    return rows
 
 
 def _spread(column: list[int], wanted: dict[int, float], rows: list[float]) -> None:
@@ -94,8 +139,48 @@ def _spread(column: list[int], wanted: dict[int, float], rows: list[float]) -> N
         rows[number] -= shift
 
 
-def _line(start: Node, end: Node) -> str:
-    x1, y1, x2, y2 = start.x + WIDTH, start.y + HEIGHT / 2, end.x, end.y + HEIGHT / 2
-    bend = x2 - _GAP / 2  # long lines bend at their end, so that they pass between the nodes
-    curve = f"C{bend:.0f} {y1:.0f} {bend:.0f} {y2:.0f} {x2:.0f} {y2:.0f}"
-    return f"M{x1:.0f} {y1:.0f} H{bend - _GAP / 2:.0f} {curve}"
+def _lanes(groups: Sequence[JobGroup], column_of: list[int], middles: list[int]) -> dict[int, _GraphLane]:
+    """A lane for each group that has a child beyond the next column."""
+    reach = {
+        number: max(column_of[child] for child in group.children) - column_of[number]
+        for number, group in enumerate(groups)
+        if group.children
+    }
+    lanes: dict[int, _GraphLane] = {}
+    for number in sorted(reach, key=reach.__getitem__):  # long lanes pass outside of short ones
+        if reach[number] == 1:
+            continue
+        first = column_of[number]
+        last = first + reach[number]
+        taken = [
+            (y - HEIGHT // 2, y + HEIGHT // 2)
+            for column, y in zip(column_of, middles, strict=True)
+            if first < column < last
+        ]
+        taken += [(lane.y, lane.y) for lane in lanes.values() if lane.first < last and first < lane.last]
+        lanes[number] = _GraphLane(_nearest_free(middles[number], taken), first, last)
+    return lanes
+
+
+def _nearest_free(wanted: int, taken: Iterable[tuple[int, int]]) -> int:
+    """The height nearest to `wanted` that keeps its distance from all these ranges of heights."""
+    blocked = [(top - _CLEARANCE, bottom + _CLEARANCE) for top, bottom in taken]
+    above = wanted
+    for top, bottom in sorted(blocked, key=lambda each: each[1], reverse=True):
+        if top < above < bottom:
+            above = top
+    below = wanted
+    for top, bottom in sorted(blocked):
+        if top < below < bottom:
+            below = bottom
+    return above if wanted - above <= below - wanted else below
+
+
+def _left(column: int) -> int:
+    return column * _COLUMN + 1
+
+
+def _bend(column: int, start: int, end: int) -> str:
+    """A curve from one height to another, through the gap after a column."""
+    rise = end - start
+    return f"M{_left(column) + WIDTH} {start}c{_GAP // 2} 0 {_GAP // 2} {rise} {_GAP} {rise}"
