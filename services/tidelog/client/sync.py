@@ -8,11 +8,11 @@ from datetime import timedelta
 from functools import wraps
 from inspect import signature
 from types import MethodType
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
 from tidelog.client.batch import Batch
 from tidelog.client.blocking import call_and_wait, timeout_of
-from tidelog.client.building.job_request import CalledJob, OutputT
+from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, OutputT
 from tidelog.client.building.newjob import JobOptions, NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
@@ -71,44 +71,52 @@ def without_await(method: Any) -> Any:
     return call
 
 
-class _SyncCall(Protocol):
-    """The overloads of `Client.call`. A `ParamSpec` would keep only the first."""
+class SyncResults:
+    """Declares `call` and `result` to type checkers. A `ParamSpec` would keep only their first overloads."""
 
-    @overload
-    def __call__(
-        self,
-        job: CalledJob[Awaitable[OutputT]],
-        *,
-        timeout: float | timedelta = ...,
-        **options: Unpack[JobOptions],
-    ) -> OutputT: ...
-    @overload
-    def __call__(
-        self, job: CalledJob[OutputT], *, timeout: float | timedelta = ..., **options: Unpack[JobOptions]
-    ) -> OutputT: ...
-    @overload
-    def __call__(
-        self,
-        job: NewJob | str,
-        payload: object = None,
-        *,
-        timeout: float | timedelta = ...,
-        **options: Unpack[JobOptions],
-    ) -> Any: ...
+    if TYPE_CHECKING:
+
+        @overload
+        def call(
+            self,
+            job: CalledAsyncJob[OutputT],
+            *,
+            timeout: float | timedelta = ...,
+            **options: Unpack[JobOptions],
+        ) -> OutputT: ...
+        @overload
+        def call(
+            self, job: CalledJob[OutputT], *, timeout: float | timedelta = ..., **options: Unpack[JobOptions]
+        ) -> OutputT: ...
+        @overload
+        def call(
+            self,
+            job: NewJob | str,
+            payload: object = None,
+            *,
+            timeout: float | timedelta = ...,
+            **options: Unpack[JobOptions],
+        ) -> Any: ...
+        def call(self, *args: Any, **options: Any) -> Any:
+            """Enqueue a job, and return its output as soon as it has succeeded. See `Client.call`."""
+
+        @overload
+        def result(
+            self, job_id: str, handler: Callable[..., Awaitable[OutputT]], *, timeout: float | timedelta = ...
+        ) -> OutputT: ...
+        @overload
+        def result(
+            self,
+            job_id: str,
+            handler: Callable[..., OutputT] | None = None,
+            *,
+            timeout: float | timedelta = ...,
+        ) -> OutputT: ...
+        def result(self, *args: Any, **options: Any) -> Any:
+            """Wait until a job has succeeded, and return its output. See `Client.result`."""
 
 
-class _SyncResult(Protocol):
-    @overload
-    def __call__(
-        self, job_id: str, handler: Callable[..., Awaitable[OutputT]], *, timeout: float | timedelta = ...
-    ) -> OutputT: ...
-    @overload
-    def __call__(
-        self, job_id: str, handler: Callable[..., OutputT] | None = None, *, timeout: float | timedelta = ...
-    ) -> OutputT: ...
-
-
-class SyncClient:
+class SyncClient(SyncResults):
     """A client for code without an event loop. It has the methods of `Client`, without `await`.
 
     Any number of threads or greenlets can share it. It connects at the first call, and closes when the
@@ -175,8 +183,9 @@ class SyncClient:
     trigger_schedule = without_await(Client.trigger_schedule)
     get = without_await(Client.get)
     steps = without_await(Client.steps)
-    call = cast("_SyncCall", without_await(Client.call))
-    result = cast("_SyncResult", without_await(Client.result))
+    if not TYPE_CHECKING:
+        call = without_await(Client.call)
+        result = without_await(Client.result)
     wait = without_await(Client.wait)
     follow = without_await(Client.follow)
     why = without_await(Client.why)

@@ -46,7 +46,7 @@ from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import Tag
 
 if TYPE_CHECKING:
-    from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
+    from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, JobRequest, OutputT
     from tidelog.client.building.newjob import CallOptions, FollowUpOptions
     from tidelog.client.client import Client
     from tidelog.client.freshness import ReadScope
@@ -583,7 +583,7 @@ class JobContext(Generic[StateT_co]):
 
     @overload
     async def call(
-        self, name: str, job: CalledJob[Awaitable[OutputT]], **options: Unpack[CallOptions]
+        self, name: str, job: CalledAsyncJob[OutputT], **options: Unpack[CallOptions]
     ) -> OutputT: ...
     @overload
     async def call(self, name: str, job: CalledJob[OutputT], **options: Unpack[CallOptions]) -> OutputT: ...
@@ -617,7 +617,7 @@ class JobContext(Generic[StateT_co]):
 
     @overload
     def call_blocking(
-        self, name: str, job: CalledJob[Awaitable[OutputT]], **options: Unpack[CallOptions]
+        self, name: str, job: CalledAsyncJob[OutputT], **options: Unpack[CallOptions]
     ) -> OutputT: ...
     @overload
     def call_blocking(

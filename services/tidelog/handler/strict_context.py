@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, Unp
 from tidelog.handler.context import JobContext, StateT_co, bound_call, running_job
 
 if TYPE_CHECKING:
-    from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
+    from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, JobRequest, OutputT
     from tidelog.client.building.newjob import CallOptions
     from tidelog.handler.durable.strict.steps import StrictSteps
     from tidelog.handler.durable.strict.tries import Step
@@ -153,7 +153,7 @@ class StrictContext(JobContext[StateT_co]):
     def call(
         self,
         name: str,
-        job: CalledJob[Awaitable[OutputT]],
+        job: CalledAsyncJob[OutputT],
         *,
         timeout: _Seconds = None,
         **options: Unpack[CallOptions],
@@ -208,7 +208,7 @@ class StrictContext(JobContext[StateT_co]):
     def call_blocking(
         self,
         name: str,
-        job: CalledJob[Awaitable[OutputT]],
+        job: CalledAsyncJob[OutputT],
         *,
         timeout: _Seconds = None,
         **options: Unpack[CallOptions],

@@ -7,6 +7,7 @@ from typing import Any, Final, Literal, Self
 
 from tidelog.app import App
 from tidelog.client.blocking import Blocking
+from tidelog.client.sync import SyncResults
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.eager import EagerOutbox
 from tidelog.testing.harness import Harness
@@ -14,7 +15,7 @@ from tidelog.testing.harness import Harness
 _CLOSE_SECONDS: Final = 5.0
 
 
-class SyncHarness(Blocking):
+class SyncHarness(Blocking, SyncResults):
     """`Harness` without `await`, for Django, Flask and scripts. It has the same arguments and members.
 
     Example:

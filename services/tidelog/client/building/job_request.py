@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias
 
@@ -72,6 +72,13 @@ It must be an alias: mypy finds overloads ambiguous if an argument has an `Any` 
 
 CalledJob: TypeAlias = JobRequest[OutputT] | JobRequest[_NoResult]
 """The job of a call. `AnyJobRequest` fits both members, so mypy infers the result without it."""
+
+CalledAsyncJob: TypeAlias = JobRequest[Awaitable[OutputT]] | JobRequest[Awaitable[_NoResult]]
+"""The same for an async handler.
+
+Pyright sorts the members of two unions, and matches them in pairs. So both members must have the same shape.
+With `CalledJob[Awaitable[OutputT]]`, it would infer the result from `AnyJobRequest`.
+"""
 
 
 class SecretJobRequest(JobRequest[Any]):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 from tidelog.client.blocking import returns_output
 from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.building.enqueue_hooks import runs_hooks
-from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
+from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, JobRequest, OutputT
 from tidelog.client.building.newjob import JobOptions, NewJob
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
@@ -66,11 +66,7 @@ class ResultMethods(EnqueueMethods):
 
     @overload
     async def call(
-        self,
-        job: CalledJob[Awaitable[OutputT]],
-        *,
-        timeout: float | timedelta = ...,
-        **options: Unpack[JobOptions],
+        self, job: CalledAsyncJob[OutputT], *, timeout: float | timedelta = ..., **options: Unpack[JobOptions]
     ) -> OutputT: ...
     @overload
     async def call(
