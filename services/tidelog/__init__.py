@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext, current_job
+    from tidelog.handler.definitions import JobDefinition
     from tidelog.handler.durable.errors import CallFailed, CancelJob, InvalidStep, SignalTimeout, StepFailed
     from tidelog.handler.durable.strict.tries import Step
     from tidelog.handler.durable.waits import Snooze
@@ -120,6 +121,7 @@ __all__ = [
     "InvalidStep",
     "JobChanged",
     "JobContext",
+    "JobDefinition",
     "JobFailed",
     "JobList",
     "JobPage",
@@ -223,6 +225,7 @@ _PUBLIC_MODULES = (
     "tidelog.explain.why.answer",
     "tidelog.explain.why.timeline",
     "tidelog.handler.context",
+    "tidelog.handler.definitions",
     "tidelog.handler.signature",
     "tidelog.handler.topics",
     "tidelog.topics.source_record",

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import update_wrapper
 from inspect import Signature
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, Concatenate, Final, Generic, Protocol, TypeAlias, overload
+
+from typing_extensions import ParamSpec, TypeVar
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
 from tidelog.client.building.job_request import (
@@ -28,36 +30,49 @@ from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog_events.bounds import MAX_HANDLER_VERSION, MAX_WIRE_NAME_CHARS
 from tidelog_events.identity import DEFAULT_QUEUE, InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS
+from tidelog_events.retry import RetryPolicy
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
-CallP = ParamSpec("CallP")
+CallP = ParamSpec("CallP", default=...)
+JobP = ParamSpec("JobP", default=...)
 P = ParamSpec("P")
 R = TypeVar("R")
 StateT = TypeVar("StateT")
-R_co = TypeVar("R_co", covariant=True)
+R_co = TypeVar("R_co", covariant=True, default=Any)
 
 
-class JobDefinition(Generic[CallP, P, R_co]):
-    """A declared job. Calling it calls the handler function.
+class JobDefinition(Generic[CallP, JobP, R_co]):
+    """A declared job, as `@app.job` and `@app.chunk` return it. Calling it calls the handler function.
+
+    Use it in annotations, such as `dict[str, JobDefinition]`. Only the decorators create one.
 
     Attributes:
         wire_name: the job type in the log.
         queue: the default queue.
-        retry: the default retry policy.
-        rules: the declared `Retry`, with what the worker applies.
-        timeout: seconds for one attempt. None for no limit.
-        record_failures: whether later attempts meet the caught failures of steps again.
-        version: the version of a strict handler. None for other handlers.
-        removed_steps: the recorded names that a strict handler need not reach.
-        source, sink: the Kafka topics that it reads and writes, if any.
-        function: the handler function.
-        signature: converts arguments and result to JSON.
-        chunking: set if one call of the handler serves many jobs. `signature` is then that of one job.
-        contexts_name: the parameter of such a handler that gets the contexts, if it has one.
-        emits: converts the values of `ctx.emit`. None if the job declares none.
-        context_class: the class of each attempt's context.
-        task_signature: for a task of Django, the parameters that get the `args` and `kwargs` of the payload.
     """
+
+    retry: RetryPolicy
+    """The default retry policy."""
+    rules: Retry
+    """The declared `Retry`, with what the worker applies."""
+    timeout: float | None
+    """Seconds for one attempt. None for no limit."""
+    record_failures: bool
+    """Whether later attempts meet the caught failures of steps again."""
+    version: int | None
+    """The version of a strict handler. None for other handlers."""
+    removed_steps: tuple[str, ...]
+    """The recorded names that a strict handler need not reach."""
+    signature: HandlerSignature
+    """Converts arguments and result to JSON."""
+    chunking: Chunking | None
+    """Set if one call of the handler serves many jobs. `signature` is then that of one job."""
+    contexts_name: str | None
+    """The parameter of such a handler that gets the contexts, if it has one."""
+    context_class: type[JobContext[Any]]
+    """The class of each attempt's context."""
+    task_signature: Signature | None
+    """For a task of Django, the parameters that get the `args` and `kwargs` of the payload."""
 
     def __init__(
         self,
@@ -87,15 +102,14 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.function = function
         what, is_encrypted = f"job {wire_name!r}", encryption is not None
         self.chunking = chunking
-        self.contexts_name: str | None
         for_one, self.contexts_name = (function, None) if chunking is None else for_one_job(function, what)
         self.signature = HandlerSignature(for_one, what, is_encrypted=is_encrypted, by_alias=sink is not None)
         try:
-            self.emits = None if emits is None else value_type(emits)
+            self.emits = None if emits is None else value_type(emits)  # converts the values of `ctx.emit`
         except UnfitValue as error:
             raise DefinitionError(f"Each value that {what} emits {error}.") from None
         plain = JobContext if emits is None else SteplessContext
-        self.context_class: type[JobContext[Any]] = (
+        self.context_class = (
             ChunkContext if chunking else StrictContext if self.signature.is_strict else plain
         )
         self.version = _version(what, version, is_strict=self.signature.is_strict)
@@ -108,7 +122,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self._encryption = encryption
         self._hooks = enqueue_hooks
         self._store_settings = store_settings
-        self.task_signature: Signature | None = None
+        self.task_signature = None
         update_wrapper(self, function, updated=())  # the function's attributes must not overwrite ours
 
     def __call__(self, *args: CallP.args, **kwargs: CallP.kwargs) -> R_co:
@@ -116,7 +130,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         result: R_co = self.function(*args, **kwargs)
         return result
 
-    def job(self, *args: P.args, **kwargs: P.kwargs) -> JobRequest[R_co] | AnyJobRequest:
+    def job(self, *args: JobP.args, **kwargs: JobP.kwargs) -> JobRequest[R_co] | AnyJobRequest:
         """A job to enqueue. Takes the arguments of the handler, without its `JobContext`.
 
         Raises:

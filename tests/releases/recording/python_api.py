@@ -16,7 +16,7 @@ _DIRECTIVE = re.compile(
 )
 _SHOWN_IMPORT = re.compile(r"^from (tidelog[\w.]*) import (.+)$", re.MULTILINE)
 _HIDDEN_BLOCK = re.compile(r"<!-- run:.*?-->", re.DOTALL)
-_INTERNAL_CONSTRUCTORS = {"Batch", "Client", "JobContext", "JobList", "SyncClient"}
+_INTERNAL_CONSTRUCTORS = {"Batch", "Client", "JobContext", "JobDefinition", "JobList", "SyncClient"}
 
 
 def documented_names(source):
