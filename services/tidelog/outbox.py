@@ -72,6 +72,12 @@ class HasCursor(Protocol):
         ...
 
 
+class ForwardingConnection(Protocol):
+    """`django.db.connection`, as pyright sees it without stubs: a proxy that has no methods of its own."""
+
+    def __getattr__(self, name: str, /) -> Any: ...
+
+
 @overload
 def enqueue(
     connection: AsyncConnection,
@@ -86,7 +92,7 @@ def enqueue(
 
 @overload
 def enqueue(
-    connection: Executor | HasCursor,
+    connection: Executor | HasCursor | ForwardingConnection,
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,

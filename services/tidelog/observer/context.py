@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from hashlib import blake2b
-from typing import Final, Generic, TypeAlias
+from typing import Any, Final, Generic, TypeAlias
 
 from typing_extensions import TypeVar
 
@@ -67,7 +67,8 @@ class ObserverContext(Generic[StateT_co]):
         find_job: FindJob = _no_job,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self.transition = transition if is_guarded(transition) else plain(transition)
+        # Most observers get only events of jobs. `Any` lets the others test for their own classes.
+        self.transition: JobTransition | Any = transition if is_guarded(transition) else plain(transition)
         self.observer_id = observer_id
         self.try_number = try_number
         self.is_redrive = is_redrive

@@ -44,6 +44,7 @@ from tidelog.settings.value_types import (
     POSTGRES_SCHEMES,
     SQLITE_SCHEME,
     AbsolutePath,
+    Converted,
     Duration,
     File,
     Names,
@@ -181,11 +182,9 @@ class Settings(BaseSettings):
     postgres: Annotated[
         str, AfterValidator(lambda value: read_address(POSTGRES_SCHEMES, value)), Field(repr=False)
     ] = "embedded:.tidelog/postgres"
-    log: Annotated[
-        str,
-        AfterValidator(read_log),
-        Field(default_factory=lambda earlier: earlier.get("postgres", ""), repr=False),
-    ]
+    log: Annotated[str, AfterValidator(read_log)] = Field(
+        default_factory=lambda earlier: earlier.get("postgres", ""), repr=False
+    )
     outbox: Outboxes = ()
     prefix: Annotated[str, AfterValidator(check_prefix)] = DEFAULT_PREFIX
     partitions: PartitionCount = DEFAULT_PARTITIONS
@@ -194,21 +193,23 @@ class Settings(BaseSettings):
     retention_dead_lettered: Duration = 14 * DAY
     retention_quarantined: Duration = 14 * DAY
     keep_for_repair: Switch | None = None
-    log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
+    log_retention: Annotated[Converted[float], BeforeValidator(read_log_retention)] | None = None
     remember: Duration = 90 * DAY
     store: AbsolutePath = ".tidelog/store"
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
     small_transactions: Switch = False
     shortcut: Switch = False
-    history: History = History.DETAIL
+    history: Converted[History] = History.DETAIL
     archive: Switch = False
-    large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None
-    large_values_limit: Annotated[int, BeforeValidator(read_value_limit)] = 16 * 2**20
+    large_values: Annotated[Converted[str | None], BeforeValidator(read_value_store), Field(repr=False)] = (
+        None
+    )
+    large_values_limit: Annotated[Converted[int], BeforeValidator(read_value_limit)] = 16 * 2**20
     large_values_grace: Annotated[Duration, Field(ge=1)] = DAY
     large_values_return_after: Duration | None = None
     large_values_within_timeout: Switch = False
-    projection_delay: Annotated[float, BeforeValidator(read_delay)] = 0.5
+    projection_delay: Annotated[Converted[float], BeforeValidator(read_delay)] = 0.5
     kafka_security_protocol: Protocol = "PLAINTEXT"
     kafka_ca_file: File | None = None
     kafka_certificate_file: File | None = None
@@ -220,7 +221,7 @@ class Settings(BaseSettings):
         str | TokenProvider | None, BeforeValidator(check_token_provider), Field(repr=False)
     ] = None
     kafka_sasl_extensions: Annotated[
-        tuple[tuple[str, str], ...], NoDecode, BeforeValidator(read_extensions), Field(repr=False)
+        Converted[tuple[tuple[str, str], ...]], NoDecode, BeforeValidator(read_extensions), Field(repr=False)
     ] = ()
     kafka_replication_factor: ReplicaCount | None = None
     kafka_min_insync_replicas: ReplicaCount | None = None

@@ -11,7 +11,7 @@ from datetime import timedelta
 from ipaddress import ip_network
 from math import inf
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar
 
 from pydantic import AfterValidator, BeforeValidator, ByteSize, Field, TypeAdapter, ValidationError
 from pydantic_settings import NoDecode
@@ -217,18 +217,28 @@ def read_value_limit(value: object) -> int:
     raise ValueError("must be a size from 64KiB to 256MiB")
 
 
+T = TypeVar("T")
+if TYPE_CHECKING:
+    Converted: TypeAlias = T | Any
+    """A setting that has this type, but may be given in another form, such as `"1h"` for 3,600 seconds.
+
+    Type checkers derive the arguments of `Settings` from its fields, and know nothing of their validators.
+    """
+else:
+    Converted = Annotated[T, "converted"]
+
 Outboxes = Annotated[
-    tuple[Annotated[str, AfterValidator(lambda value: read_address((), value))], ...],
+    Converted[tuple[Annotated[str, AfterValidator(lambda value: read_address((), value))], ...]],
     NoDecode,
     BeforeValidator(_read_outboxes),
     Field(repr=False),
 ]
-Names = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_read_names)]
+Names = Annotated[Converted[tuple[str, ...]], NoDecode, BeforeValidator(_read_names)]
 PartitionCount = Annotated[int, BeforeValidator(_reject_bool), Field(ge=1, le=_MAX_PARTITIONS)]
 Switch = Annotated[bool, BeforeValidator(_read_switch)]
-Duration = Annotated[float, BeforeValidator(_read_duration)]
+Duration = Annotated[Converted[float], BeforeValidator(_read_duration)]
 AbsolutePath = Annotated[
-    str,
+    Converted[str],
     BeforeValidator(lambda value: str(value) if isinstance(value, Path) else value),
     AfterValidator(lambda value: str(expand_home(value).absolute())),
 ]
