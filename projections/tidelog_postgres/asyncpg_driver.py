@@ -165,8 +165,7 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
             " sslrootcert=FILE, and use the host name in the certificate"
         )
     if isinstance(error, asyncpg.InvalidPasswordError):
-        advice = "Check the user and the password in TIDELOG_POSTGRES or TIDELOG_LOG"
-        return ConnectFailed(f"{error}. {advice}{address.note_on_plus}")
+        return ConnectFailed(f"{error}. {_advice_on_password(address)}{address.note_on_plus}")
     if address.note_on_plus and isinstance(error, _UNKNOWN_NAME):
         return ConnectFailed(f"{error}{address.note_on_plus}")
     if isinstance(error, asyncpg.UndefinedObjectError) and address.settings:
@@ -176,6 +175,17 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
         remedy = ". Add sslrootcert=system or sslrootcert=FILE to the address" if asks_for_file else ""
         return ConnectFailed(f"{str(error).partition(chr(10))[0]}{remedy}")
     return None
+
+
+def _advice_on_password(address: PostgresAddress) -> str:
+    """Name the place from which the driver has taken a refused password."""
+    if "passfile" not in address.options:
+        return "Check the user and the password in TIDELOG_POSTGRES or TIDELOG_LOG"
+    if "password" in address.options:
+        return "The address has a password, so its passfile is ignored. Remove that password"
+    if "PGPASSWORD" in os.environ:
+        return "PGPASSWORD is set, so the passfile of the address is ignored. Unset it"
+    return "Check that the passfile of the address exists, has the current password, and has the mode 600"
 
 
 def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:

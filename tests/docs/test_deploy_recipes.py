@@ -1,0 +1,132 @@
+"""The recipes for limits at each deploy and for a password that expires, on real installations."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from tests.cli.running import Installation
+from tests.docs.blocks import ROOT, blocks_of
+from tests.docs.command_line import command_lines, words_of
+from tests.providers.postgres_pair import Server, running_server
+from tests.providers.waiting import wait_until
+
+
+def block_with(page: str, text: str) -> str:
+    [source] = [block.source for block in blocks_of(ROOT / "docs" / page) if text in block.source]
+    return source
+
+
+def wait_until_shown(site: Installation, job_id: str) -> None:
+    wait_until(lambda: site.run("job", job_id).exit_code == 0)
+
+
+def test_each_deploy_sets_the_limits_and_keeps_a_pause(postgres_dsn: str, tmp_path: Path) -> None:
+    site = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)
+
+    def run(script: str) -> None:
+        for line in command_lines(script):
+            done = site.run(*words_of(line)[1:])
+            assert done.exit_code == 0, done.output
+
+    deploy = block_with("how-to/queues.md", "tidelog limit reports none")
+    with site.start("up", "shop:app", "--no-monitor") as up:
+        up.expect("Tidelog is up")
+        run(deploy)
+        run("tidelog limit mail 1\ntidelog pause mail\ntidelog limit reports 5")
+        run(deploy)
+        for job_id in ("mail/last", "reports/last"):  # the tables then show the earlier commands too
+            site.enqueue("greet", job_id, {"name": "Ann"})
+            wait_until_shown(site, job_id)
+        queues = {queue["queue"]: queue for queue in site.json("queues")["queues"]}
+    mail = queues["mail"]
+    assert (mail["concurrency_limit"], mail["rate_limit"], mail["rate_window"]) == (3, 100, 60)
+    assert mail["paused"]
+    assert queues["reports"]["concurrency_limit"] is None
+
+
+class Provider:
+    """A server that asks the user `shop` for a password, and the guide's script that fetches it."""
+
+    def __init__(self, server: Server, folder: Path) -> None:
+        self.server = server
+        self.passfile = folder / "pgpass"
+        self.dsn = f"postgresql://shop@127.0.0.1:{server.port}/shop?passfile={self.passfile}"
+        self.site = Installation.at(folder).having(log=self.dsn, postgres=self.dsn)
+        self._command = folder / "fetch-password"
+        server.sql("CREATE ROLE shop LOGIN")
+        server.sql("CREATE DATABASE shop OWNER shop")
+        rules = server.data / "pg_hba.conf"
+        rules.write_text("host all shop 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
+        server.stop()
+        server.start()
+
+    def rotate(self, password: str) -> None:
+        self.server.sql(f"ALTER ROLE shop PASSWORD '{password}'")
+        self.answer_with(f"echo '{password}'")
+
+    def answer_with(self, command: str) -> None:
+        self._command.write_text(f"#!/bin/sh\n{command}\n")
+        self._command.chmod(0o700)
+
+    def renew(self) -> None:
+        folder = self.passfile.parent
+        variables = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+        script = block_with("production.md", "fetch-password")
+        subprocess.run(["/bin/sh", "-c", script], cwd=folder, env=variables, check=False)
+
+    def close_connections(self) -> None:
+        self.server.sql(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'shop'"
+        )
+
+
+@pytest.fixture
+def provider(own_postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Provider]:  # noqa: ARG001
+    monkeypatch.delenv("PGPASSWORD", raising=False)
+    with running_server() as server:
+        yield Provider(server, tmp_path)
+
+
+SIGNED_URL = "db.example:5432/?Action=connect&X-Signature=a%2Fb+c="
+
+
+def test_running_roles_follow_a_password_that_is_renewed_late(provider: Provider) -> None:
+    site = provider.site
+    provider.rotate("first")
+    provider.renew()
+    with site.start("up", "shop:app", "--no-monitor") as up:
+        up.expect("Tidelog is up")
+        provider.rotate(SIGNED_URL)
+        provider.close_connections()
+        up.expect("password authentication failed")
+        provider.renew()
+        site.enqueue("greet", "greetings/ann", {"name": "Ann"})
+        wait_until_shown(site, "greetings/ann")
+        assert site.ended("greetings/ann")["state"] == "Succeeded"
+        up.stop()
+    assert SIGNED_URL not in "".join(up.said)
+
+
+def test_a_failed_fetch_keeps_the_password(provider: Provider) -> None:
+    provider.rotate("first")
+    provider.renew()
+    provider.answer_with("exit 1")
+    provider.renew()
+    assert provider.site.run("init").exit_code == 0
+
+
+def test_a_refused_password_names_its_source(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refusal(site: Installation) -> str:
+        return " ".join(site.run("init").output.split())
+
+    provider.rotate("first")
+    assert "passfile of the address exists" in refusal(provider.site)
+    provider.renew()
+    with_password = f"{provider.dsn}&password=old"
+    assert "Remove that password" in refusal(provider.site.having(log=with_password, postgres=with_password))
+    monkeypatch.setenv("PGPASSWORD", "old")
+    assert "PGPASSWORD is set" in refusal(provider.site)
