@@ -1,10 +1,13 @@
-"""The connections and the rate of several processes with `running(app)`, compared with an earlier commit."""
+"""The connections and the rate of several processes with `running(app)`, or beside an earlier commit."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from statistics import median, median_high
 from typing import Annotated, NamedTuple
@@ -86,28 +89,39 @@ async def _load(tree: Path, folder: str, dsn: str, processes: int, arguments: tu
         await asyncio.gather(connection.close(), *(each.communicate(b"\n") for each in children))
 
 
-async def _measure(tree: Path, processes: int, arguments: tuple[int, ...]) -> Held:
-    async with roomy_postgres() as (dsn, folder):
-        return await _load(tree, folder, dsn, processes, arguments)
+def _measure(tree: Path, processes: int, arguments: tuple[int, ...]) -> Held:
+    async def on_a_new_server() -> Held:
+        async with roomy_postgres() as (dsn, folder):
+            return await _load(tree, folder, dsn, processes, arguments)
+
+    return asyncio.run(on_a_new_server())
+
+
+def _compare(name: str, measure: Callable[[Path], Held], rounds: int, earlier: Path) -> None:
+    ratios = []
+    for _ in range(rounds):
+        old = measure(earlier)
+        new = measure(ROOT)
+        typer.echo(f"{name}: before {old}, now {new}")
+        ratios.append(new.rate / old.rate)
+    typer.echo(f"{name}: {median(ratios):.2f} of the earlier rate")
 
 
 def main(
-    before: Annotated[str, typer.Argument(help="The commit to compare with.")],
+    before: Annotated[str | None, typer.Argument(help="A commit to compare with.")] = None,
     processes: Annotated[int, typer.Option(min=1)] = 2,
     seconds: Annotated[int, typer.Option(min=1, help="How long each load lasts.")] = 10,
-    rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 3,
+    rounds: Annotated[int, typer.Option(min=1, help="How often each load runs.")] = 3,
 ) -> None:
-    """Run each load with this tree and with the commit in turn."""
-    with tree_of(before) as earlier:
+    """Run each load with this tree, and with any commit in turn."""
+    with tree_of(before) if before else nullcontext() as earlier:
         for name, load in _LOADS.items():
-            ratios = []
-            for _ in range(rounds):
-                old, new = (
-                    asyncio.run(_measure(each, processes, (*load, seconds))) for each in (earlier, ROOT)
-                )
-                typer.echo(f"{name}: before {old}, now {new}")
-                ratios.append(new.rate / old.rate)
-            typer.echo(f"{name}: {median(ratios):.2f} of the earlier rate")
+            measure = partial(_measure, processes=processes, arguments=(*load, seconds))
+            if earlier is None:
+                for _ in range(rounds):
+                    typer.echo(f"{name}: {measure(ROOT)}")
+            else:
+                _compare(name, measure, rounds, earlier)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What queues and workers cost a job, compared with an earlier commit: `python -m bench.queues COMMIT`.
+"""What queues and workers cost a job, alone or beside an earlier commit: `python -m bench.queues [COMMIT]`.
 
 The engine and each worker have a process. CPU times include the client and the log's server.
 """
@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -231,30 +231,44 @@ def _figures(tree: Path, address: str, case: Case, delay_ms: float) -> dict[str,
     return dict(json.loads(done.stdout))
 
 
+def _show(case: Case, figures_of: Callable[[Path], dict[str, float]], rounds: int) -> None:
+    found = [figures_of(ROOT) for _ in range(rounds)]
+    for name in found[0]:
+        typer.echo(f"{case} {name}: {median(each[name] for each in found):.2f}")
+
+
+def _compare(case: Case, figures_of: Callable[[Path], dict[str, float]], rounds: int, earlier: Path) -> None:
+    pairs = []
+    for number in range(rounds):
+        trees = (ROOT, earlier) if number % 2 else (earlier, ROOT)
+        found = {tree: figures_of(tree) for tree in trees}
+        pairs.append((found[earlier], found[ROOT]))
+    for name in pairs[0][0]:
+        old, new = (median(each[name] for each in side) for side in zip(*pairs, strict=True))
+        ratios = [now[name] / then[name] for then, now in pairs]
+        typer.echo(
+            f"{case} {name}: {old:.2f} before, {new:.2f} now, ratio {median(ratios):.2f} "
+            f"({min(ratios):.2f} to {max(ratios):.2f})"
+        )
+
+
 def main(
-    before: Annotated[str, typer.Argument(help="The commit to compare with.")],
+    before: Annotated[str | None, typer.Argument(help="A commit to compare with.")] = None,
     log: Annotated[str, typer.Option(help="`embedded`, `kafka`, or the address of a log.")] = EMBEDDED,
     only: Annotated[list[str] | None, typer.Option(help=f"Of {', '.join(map(str, _CASES))}.")] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 3,
+    rounds: Annotated[int, typer.Option(min=1, help="How often each case runs. The median counts.")] = 3,
     delay_ms: Annotated[float, typer.Option(min=0, help="Added to each request to the log.")] = 0,
 ) -> None:
-    """Run each case with this tree and with the commit in turn. A name is `load-QUEUESxWORKERS`."""
+    """Run each case with this tree, and with any commit in turn. A name is `load-QUEUESxWORKERS`."""
     if unknown := set(only or ()) - set(map(str, _CASES)):
         raise typer.BadParameter(f"there is no case {', '.join(sorted(unknown))}")
-    with tree_of(before) as earlier, addresses([log]) as [address]:
+    with tree_of(before) if before else nullcontext() as earlier, addresses([log]) as [address]:
         for case in (case for case in _CASES if not only or str(case) in only):
-            pairs = []
-            for number in range(rounds):
-                trees = (earlier, ROOT)[:: (-1) ** number]
-                found = {tree: _figures(tree, address, case, delay_ms) for tree in trees}
-                pairs.append((found[earlier], found[ROOT]))
-            for name in pairs[0][0]:
-                old, new = (median(each[name] for each in side) for side in zip(*pairs, strict=True))
-                ratios = [now[name] / then[name] for then, now in pairs]
-                typer.echo(
-                    f"{case} {name}: {old:.2f} before, {new:.2f} now, ratio {median(ratios):.2f} "
-                    f"({min(ratios):.2f} to {max(ratios):.2f})"
-                )
+            figures_of = partial(_figures, address=address, case=case, delay_ms=delay_ms)
+            if earlier is None:
+                _show(case, figures_of, rounds)
+            else:
+                _compare(case, figures_of, rounds, earlier)
 
 
 if __name__ == "__main__":
