@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -11,7 +12,7 @@ import pytest
 from celery.schedules import crontab
 from tests.docs.blocks import ROOT, blocks_of
 
-from tidelog import App, CallFailed, GiveUp, JobContext, StrictContext, Workflow
+from tidelog import App, CallFailed, GiveUp, JobContext, JobFailed, StrictContext, Workflow
 from tidelog.testing import SyncHarness
 
 COMING_FROM = ROOT / "docs/coming-from.md"
@@ -66,21 +67,19 @@ def observed_app() -> App:
 @pytest.mark.parametrize("failing", ["0", "17", "39", None])
 def test_the_observer_alerts_for_a_long_chain(observed_app: App, failing: str | None, capsys) -> None:
     run(observed_app, chain_of(observed_app, [str(number) for number in range(40)], failing))
-    assert capsys.readouterr().out == ("report:monday has failed\n" if failing else "")
+    alert = f"report:monday has failed at default/report:monday:{failing}\n"
+    assert capsys.readouterr().out == (alert if failing else "")
 
 
-def test_the_observer_alerts_once_for_each_workflow_and_not_for_other_jobs(observed_app: App, capsys) -> None:
-    step = observed_app.job("task")(task)
+def test_the_observer_alerts_again_after_a_repair_and_not_for_other_jobs(observed_app: App, capsys) -> None:
+    workflow = chain_of(observed_app, CHAIN, "send")
     with SyncHarness(observed_app) as h:
-        h.enqueue(step.job(fails=True))
-        for key in ("monday", "tuesday"):
-            group = Workflow("report", key=key)
-            for number in range(20):
-                group.add(str(number), step.job(fails=True))
-            h.start_workflow(group)
+        h.enqueue("task", {"fails": True})
+        h.start_workflow(workflow)
         h.run_until_idle()
-    alerts = sorted(capsys.readouterr().out.splitlines())
-    assert alerts == ["report:monday has failed", "report:tuesday has failed"]
+        h.repair_workflow(workflow.id)
+        h.run_until_idle()
+    assert capsys.readouterr().out == 2 * "report:monday has failed at default/report:monday:send\n"
 
 
 @pytest.mark.parametrize("failing", CHAIN)
@@ -148,3 +147,53 @@ def test_the_result_of_a_parent_keeps_its_type_unless_it_is_read_as_json() -> No
         parent = h.enqueue(price.job())
         h.call(total.job(parent), parents=[parent])
     assert read == {"result": Decimal("19.99"), "call": Decimal("19.99"), "json": "19.99"}
+
+
+def test_a_plain_handler_reads_a_parent_that_has_failed() -> None:
+    app = App(edition=2)
+    step = app.job("task")(task)
+
+    @app.job("clean-up")
+    def clean_up(ctx: JobContext, parent: str) -> str:
+        assert ctx.dependency_output_blocking(parent) is None
+        with pytest.raises(JobFailed) as failure:
+            ctx.sync_client.result(parent, step)
+        return failure.value.state
+
+    with SyncHarness(app) as h:
+        parent = h.enqueue(step.job(fails=True))
+        assert h.call(clean_up.job(parent), parents=[parent], mode="OnAnyTerminal") == "DeadLettered"
+
+
+@pytest.mark.parametrize(("delay", "warnings"), [(0, 0), (10, 1)])
+def test_reading_a_result_warns_only_if_it_holds_the_slot(delay: int, warnings: int, caplog) -> None:
+    app = App(edition=2)
+    step = app.job("task")(task)
+
+    @app.job("read")
+    async def read(ctx: JobContext, other: str) -> None:
+        await ctx.client.result(other, step)
+        await asyncio.sleep(10)  # on virtual time
+
+    with SyncHarness(app) as h:
+        other = h.enqueue(step.job(fails=False), delay=delay)
+        h.run_due()
+        h.call(read.job(other))
+    assert caplog.text.count("holds a slot") == warnings
+
+
+@pytest.mark.parametrize("method", ["call", "wait"])
+def test_the_other_waits_of_a_handler_warn_at_once(method: str, caplog) -> None:
+    app = App(edition=2)
+    step = app.job("task")(task)
+
+    @app.job("hold")
+    async def hold(ctx: JobContext) -> None:
+        if method == "call":
+            await ctx.client.call(step.job(fails=False))
+        else:
+            await ctx.client.wait(await ctx.client.enqueue(step.job(fails=False)))
+
+    with SyncHarness(app) as h:
+        h.call(hold.job())
+    assert caplog.text.count("holds a slot") == 1

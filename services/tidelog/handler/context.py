@@ -215,8 +215,8 @@ class JobContext(Generic[StateT_co]):
     def _warn_of_wait(self) -> None:
         self._steps.warn_once(
             "client.wait",
-            "ctx.client.wait holds a slot of the worker, so the job that it waits for may never get one. "
-            "ctx.call starts a job and waits without a slot",
+            "ctx.client.wait holds a slot of the worker, as do its call and result, so the job that it waits "
+            "for may never get one. ctx.call starts a job and waits without a slot",
         )
 
     @cached_property

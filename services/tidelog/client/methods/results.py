@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from copy import copy
 from datetime import timedelta
 from functools import partial
@@ -55,6 +55,8 @@ _QUICK_POLLS: Final = 0.1
 """The seconds for which `wait` asks only Postgres. It polls so often then that a watch gains nothing."""
 _SUSPICION: Final = 1.0
 """After so many seconds, a handler that waits for a parent checks whether that was purged."""
+_LONG_WAIT: Final = 3.0
+"""The seconds after which `result` counts as a wait. A stalled projector alone delays a read by two."""
 _MAX_WATCHING_WAITS: Final = 100
 """Further calls of `wait` only take part in the shared poll, which costs no task and no command."""
 
@@ -121,6 +123,8 @@ class ResultMethods(EnqueueMethods):
             try:
                 await submit_one(self._dispatcher.span, self._dispatcher.enqueue, new, timeout)
                 is_enqueued, limit = True, watch.seconds_left + _LATE_SECONDS if self.reads.lags else None
+                if self._on_wait is not None:
+                    self._on_wait()
                 return await self._output(watch, new.wire_name, returns, limit)
             except (*_OF_VALUES, ClientClosed, NoProjection, LogError, ProjectionError) as error:
                 if not is_enqueued and not isinstance(error, ClientClosed):  # nothing was sent
@@ -161,8 +165,23 @@ class ResultMethods(EnqueueMethods):
         if handler is not None and wire_name is None:
             raise TypeError(f"{handler!r} is not a handler of `@app.job`. Pass a timeout as timeout=…")
         returns = _output_type(Any if handler is None else declared.signature.result_hint)
-        with EndWatch(self._dispatcher, check_job_id(job_id), in_seconds(timeout)) as watch:
+        with (
+            EndWatch(self._dispatcher, check_job_id(job_id), in_seconds(timeout)) as watch,
+            self._reporting_a_long_wait(),
+        ):
             return await self._output(watch, wire_name, returns)
+
+    @contextmanager
+    def _reporting_a_long_wait(self) -> Iterator[None]:
+        """A handler may read the result of a job that has ended, such as its parent. That is no wait."""
+        if self._on_wait is None:
+            yield
+            return
+        timer = asyncio.get_running_loop().call_later(_LONG_WAIT, self._on_wait)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until Postgres shows that a job has ended, successfully or not: check its `state`.
@@ -253,8 +272,6 @@ class ResultMethods(EnqueueMethods):
         self, watch: EndWatch, wire_name: str | None, returns: OutputType, limit: float | None = None
     ) -> Any:
         """`limit` bounds the wait for the job and for Postgres. Downloads have a limit of their own."""
-        if self._on_wait is not None:
-            self._on_wait()
         try:
             async with self._decoding_late_job(), asyncio.timeout(limit):
                 ended = await self._result_of(watch, wire_name)
