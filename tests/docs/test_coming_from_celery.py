@@ -12,7 +12,7 @@ import pytest
 from celery.schedules import crontab
 from tests.docs.blocks import ROOT, blocks_of
 
-from tidelog import App, CallFailed, GiveUp, JobContext, JobFailed, StrictContext, Workflow
+from tidelog import App, CallFailed, GiveUp, JobContext, JobFailed, StrictContext, WaitTimeout, Workflow
 from tidelog.testing import SyncHarness
 
 COMING_FROM = ROOT / "docs/coming-from.md"
@@ -180,6 +180,20 @@ def test_reading_a_result_warns_only_if_it_holds_the_slot(delay: int, warnings: 
         h.run_due()
         h.call(read.job(other))
     assert caplog.text.count("holds a slot") == warnings
+
+
+def test_a_result_that_times_out_quickly_warns_too(caplog) -> None:
+    app = App(edition=2)
+    step = app.job("task")(task)
+
+    @app.job("read")
+    async def read(ctx: JobContext, other: str) -> None:
+        with pytest.raises(WaitTimeout):
+            await ctx.client.result(other, step, timeout=1)
+
+    with SyncHarness(app) as h:
+        h.call(read.job(h.enqueue(step.job(fails=False), delay=10)))
+    assert caplog.text.count("holds a slot") == 1
 
 
 @pytest.mark.parametrize("method", ["call", "wait"])

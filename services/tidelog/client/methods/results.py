@@ -180,6 +180,9 @@ class ResultMethods(EnqueueMethods):
         timer = asyncio.get_running_loop().call_later(_LONG_WAIT, self._on_wait)
         try:
             yield
+        except WaitTimeout:
+            self._on_wait()
+            raise
         finally:
             timer.cancel()
 
