@@ -1,7 +1,8 @@
 """Handlers that read other jobs, beside an earlier commit: `python -m bench.reads COMMIT`.
 
 A worker of each version works off the same backlogs in turn. They share the engine and the projector of this
-checkout, with the default delay. For the last backlog, the projector is stopped.
+checkout, with the default delay. For the last backlog, the projector is stopped. The worker of the commit
+8a18f592 does not catch up with the log, so a comparison with it shows what that costs.
 """
 
 from __future__ import annotations
