@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from functools import update_wrapper
 from inspect import Signature
 from typing import Any, Concatenate, Final, Generic, Protocol, TypeAlias, overload
@@ -31,6 +32,7 @@ from tidelog_events.bounds import MAX_HANDLER_VERSION, MAX_WIRE_NAME_CHARS
 from tidelog_events.identity import DEFAULT_QUEUE, InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.retry import RetryPolicy
+from tidelog_events.spellings import in_seconds
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 CallP = ParamSpec("CallP", default=...)
@@ -81,7 +83,7 @@ class JobDefinition(Generic[CallP, JobP, R_co]):
         wire_name: str,
         queue: QueueName = DEFAULT_QUEUE,
         retry: Retry | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         source: Source | None = None,
         sink: Sink | None = None,
         encryption: Encryption | None = None,
@@ -97,7 +99,7 @@ class JobDefinition(Generic[CallP, JobP, R_co]):
         self.queue = queue
         self.rules = retry or Retry()
         self.retry = self.rules.policy
-        self.timeout = timeout
+        self.timeout = in_seconds(timeout)
         self.record_failures = record_failures
         self.function = function
         what, is_encrypted = f"job {wire_name!r}", encryption is not None
