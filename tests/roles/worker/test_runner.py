@@ -31,6 +31,14 @@ tenant: ContextVar[str] = ContextVar("tenant", default="none")
 E = TypeVar("E", Began, Ended)
 
 
+def name_of_own_task_or_thread() -> str:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # this thread runs no event loop
+        task = None
+    return threading.current_thread().name if task is None else task.get_name()
+
+
 class Jobs:
     """A runner, and jobs that the test starts and stops."""
 
@@ -55,12 +63,11 @@ class Jobs:
         self._count = 0
 
     def _on_event(self, event: HandlerEvent) -> None:
+        if isinstance(event, Ended):  # first, since the test may go on as soon as it sees the event
+            self.ended_in.append(name_of_own_task_or_thread())
         self.events.append(event)
         if isinstance(event, Began) and self.stop_at_begin is not None:
             self.runner.stop(event.key, self.stop_at_begin)
-        if isinstance(event, Ended):
-            task = asyncio.current_task(self._loop)
-            self.ended_in.append(threading.current_thread().name if task is None else task.get_name())
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._changed.set)
 
