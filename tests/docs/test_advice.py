@@ -31,7 +31,7 @@ def agent_source() -> str:
 
 
 def test_a_due_time_needs_a_zone_may_be_past_and_is_not_moved_by_a_second_enqueue() -> None:
-    app, starts = App(edition=2), []
+    app, starts = App(), []
 
     @app.job("remind")
     async def remind() -> None:
@@ -199,7 +199,7 @@ async def test_the_agent_skips_a_token_that_is_none(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("is_packed", [False, True], ids=["waiting", "dead-lettered"])
 def test_the_order_in_concepts_is_charged_once_and_refunded_only_by_a_cancellation(is_packed: bool) -> None:
-    app, effects = App(edition=2), []
+    app, effects = App(), []
 
     @app.job("refund")
     def refund(order: int) -> None:

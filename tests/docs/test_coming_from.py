@@ -14,7 +14,7 @@ from tests.docs.blocks import ROOT
 from tidelog import App, Conflict, GiveUp
 from tidelog.testing import Harness
 
-app = App(edition=2)
+app = App()
 
 
 @app.job("work")
@@ -85,7 +85,6 @@ SETTINGS = """
 INSTALLED_APPS = ["tidelog.django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}
-TIDELOG = {"EDITION": 2}
 """
 SCRIPT = """
 import django

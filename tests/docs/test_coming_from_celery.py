@@ -41,7 +41,7 @@ def run(app: App, workflow: Workflow) -> None:
 
 @pytest.mark.parametrize("failing", [*CHAIN, None])
 def test_the_hook_of_a_chain_runs_once_whichever_job_fails(failing: str | None) -> None:
-    app = App(edition=2)
+    app = App()
     alerts = []
 
     @app.job("alert")
@@ -58,7 +58,7 @@ def test_the_hook_of_a_chain_runs_once_whichever_job_fails(failing: str | None) 
 @pytest.fixture
 def observed_app() -> App:
     """An application with the guide's observer."""
-    app = App(edition=2)
+    app = App()
     [block] = [block for block in blocks_of(WORKFLOWS) if block.title == "alerts.py"]
     exec(block.source.replace("from shop import app\n", ""), {"app": app, "__name__": "alerts"})  # noqa: S102
     return app
@@ -84,7 +84,7 @@ def test_the_observer_alerts_again_after_a_repair_and_not_for_other_jobs(observe
 
 @pytest.mark.parametrize("failing", CHAIN)
 def test_a_chain_of_calls_catches_the_failure_of_each(failing: str) -> None:
-    app = App(edition=2)
+    app = App()
     step = app.job("task")(task)
 
     @app.job("chain")
@@ -113,7 +113,7 @@ def runs_in_celery(schedule: crontab, start: datetime, end: datetime) -> Iterato
 def test_the_crontab_with_a_day_and_a_weekday_fires_as_in_celery() -> None:
     row = r'^\| `(crontab\(0.+?)` \| `"(.+?)"`'
     [(in_celery, cron)] = re.findall(row, COMING_FROM.read_text(encoding="utf-8"), re.MULTILINE)
-    app = App(edition=2)
+    app = App()
     runs = []
 
     @app.job("bill")
@@ -130,7 +130,7 @@ def test_the_crontab_with_a_day_and_a_weekday_fires_as_in_celery() -> None:
 
 
 def test_the_result_of_a_parent_keeps_its_type_unless_it_is_read_as_json() -> None:
-    app = App(edition=2)
+    app = App()
     read = {}
 
     @app.job("price")
@@ -150,7 +150,7 @@ def test_the_result_of_a_parent_keeps_its_type_unless_it_is_read_as_json() -> No
 
 
 def test_a_plain_handler_reads_a_parent_that_has_failed() -> None:
-    app = App(edition=2)
+    app = App()
     step = app.job("task")(task)
 
     @app.job("clean-up")
@@ -167,7 +167,7 @@ def test_a_plain_handler_reads_a_parent_that_has_failed() -> None:
 
 @pytest.mark.parametrize(("delay", "warnings"), [(0, 0), (10, 1)])
 def test_reading_a_result_warns_only_if_it_holds_the_slot(delay: int, warnings: int, caplog) -> None:
-    app = App(edition=2)
+    app = App()
     step = app.job("task")(task)
 
     @app.job("read")
@@ -183,7 +183,7 @@ def test_reading_a_result_warns_only_if_it_holds_the_slot(delay: int, warnings: 
 
 
 def test_a_result_that_times_out_quickly_warns_too(caplog) -> None:
-    app = App(edition=2)
+    app = App()
     step = app.job("task")(task)
 
     @app.job("read")
@@ -198,7 +198,7 @@ def test_a_result_that_times_out_quickly_warns_too(caplog) -> None:
 
 @pytest.mark.parametrize("method", ["call", "wait"])
 def test_the_other_waits_of_a_handler_warn_at_once(method: str, caplog) -> None:
-    app = App(edition=2)
+    app = App()
     step = app.job("task")(task)
 
     @app.job("hold")

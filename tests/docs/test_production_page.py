@@ -12,7 +12,6 @@ from tests.docs.page import Page
 from tests.providers.waiting import wait_until
 
 from tidelog import Settings
-from tidelog.editions import EDITIONS
 from tidelog.log.port import Cleanup
 from tidelog.log.topics import Topics
 from tidelog_events.instants import SECOND
@@ -49,7 +48,6 @@ def test_the_configuration_runs_a_job(
         job = client.wait(client.enqueue(send_invoice.job(42)), timeout=60)
         assert (job.state, job.output_value) == ("Succeeded", "sent invoice 42")
         assert job.retry.max_expiries == 3
-        assert app.registry.edition == EDITIONS[2]
         assert app.settings.small_transactions
         assert app.settings.large_values_within_timeout
         assert app.settings.monitor_stable_errors

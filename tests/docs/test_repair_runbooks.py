@@ -18,7 +18,7 @@ import os
 
 from tidelog import App, GiveUp, Retry, StrictContext
 
-app = App(edition=2)
+app = App()
 
 
 @app.job("charge-card", queue="billing")

@@ -12,7 +12,7 @@ from tidelog_events.commands import Claim, Report, Success
 SHOP = """\
 from tidelog import App, StrictContext
 
-app = App(edition=2)
+app = App()
 
 @app.job("charge", queue="billing")
 async def charge(order: int) -> None: ...
