@@ -20,9 +20,8 @@ from tests.providers.postgres import in_database
 from tests.providers.proxy import Link
 from tests.providers.waiting import until, wait_until
 
-from tidelog import App, ObserverContext, Retry, Settings, StrictContext, TidelogError, health, running
+from tidelog import App, ObserverContext, Retry, Settings, TidelogError, health, running
 from tidelog.monitor.app import Access, monitor_app
-from tidelog.roles.worker.engines import Engines
 from tidelog.runtime.connections import open_log
 from tidelog.testing import Harness
 from tidelog_postgres.small_pools import small_pools
@@ -367,25 +366,3 @@ async def test_a_stop_does_not_wait_for_a_lifespan_that_hangs_in_its_restart(set
         limits[0].reschedule(0)
         await restarts.wait()
     assert client.is_closed
-
-
-async def test_a_strict_job_that_arrives_at_the_stop_logs_no_error(settings, monkeypatch, caplog):
-    app, asks, has_stopped, tasks = App(settings), asyncio.Event(), asyncio.Event(), []
-    offers = Engines.offers
-
-    async def ask_late(*arguments):
-        tasks.append(asyncio.current_task())
-        asks.set()
-        await has_stopped.wait()
-        return await offers(*arguments)
-
-    @app.job("order")
-    async def order(ctx: StrictContext) -> None: ...
-
-    monkeypatch.setattr(Engines, "offers", ask_late)
-    async with running(app) as client:
-        await client.enqueue(order.job())
-        await asks.wait()
-    has_stopped.set()
-    await asyncio.wait(tasks)
-    assert "ERROR" not in caplog.text

@@ -42,7 +42,7 @@ from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver.claims import Claims
 from tidelog.roles.worker.driver.driver import Driver
-from tidelog.roles.worker.engines import Engines
+from tidelog.roles.worker.engine_clocks import EngineClocks
 from tidelog_events.steps import StepKind, StepValue
 from tidelog_projections.tables.fold import Changes
 
@@ -337,7 +337,7 @@ def undos_do_not_wait_for_children(real, attempt):
     return real(attempt)
 
 
-@_sabotage(Engines, "note_grant", {Invariant.WAITS})
+@_sabotage(EngineClocks, "note_grant", {Invariant.WAITS})
 def worker_believes_its_own_clock(*_):
     pass
 

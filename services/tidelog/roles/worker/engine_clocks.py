@@ -1,45 +1,16 @@
-"""What a worker knows about the engines of its queues: their time, and whether they are new enough."""
+"""The time of the engines that serve a worker's queues, as the worker estimates it from its grants."""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable
-from functools import partial
 from math import inf
-from typing import Final, NamedTuple
 
-from tidelog.client.client import Client
 from tidelog.log.clock_headers import WrongClock
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock, wall_clock
-from tidelog_events.commands import PollSteps, RecordStep, StepCommand
-from tidelog_events.identity import QueueName, WorkerId
+from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.replies import Grant, InvalidReply
-from tidelog_events.steps import StepMark
-
-_REPLY_SECONDS: Final = 10.0
-
-
-class EngineFeature(NamedTuple):
-    """Something that handlers need, and that engines before `release` reject.
-
-    `probe` builds a command that uses the feature. It gets a fence that never holds, so it has no effect.
-    """
-
-    release: str
-    probe: Callable[..., StepCommand]
-
-    @property
-    def lack(self) -> str:
-        """Why a job has to wait."""
-        return f"it needs an engine of release {self.release} or later"
-
-
-STRICT_STEPS: Final = EngineFeature("0.6.0", PollSteps)
-UNDOS: Final = EngineFeature("0.7.0", partial(RecordStep, name="probe", marks=(StepMark.ON_CANCEL,)))
-UPGRADE_ENGINES: Final = "Upgrade the engines, as docs/runbooks/upgrading.md describes."
 
 
 class _QueueClock:
@@ -68,21 +39,18 @@ class _QueueClock:
         return Instant(round(time.monotonic() * SECOND + self._offset))
 
 
-class Engines:
-    """The engines as one worker sees them. The pump's thread reports, and the handlers' threads ask.
+class EngineClocks:
+    """The clock of each queue. The pump's thread reports grants, and the handlers' threads ask for the time.
 
     Attributes:
         headers: for the worker's commands. They tell `tidelog doctor` if the last grant showed a wrong clock.
     """
 
-    def __init__(self, client: Client, worker_id: WorkerId) -> None:
+    def __init__(self) -> None:
         self.headers: tuple[tuple[str, bytes], ...] = ()
-        self._client = client
-        self._worker_id = worker_id
         self._clocks: dict[QueueName, _QueueClock] = defaultdict(_QueueClock)
         self._granted_at: dict[QueueName, float] = {}
         self._has_warned = False
-        self._offered: set[tuple[QueueName, EngineFeature]] = set()
 
     def clock(self, queue: QueueName) -> Clock:
         """Tells the time of a queue's partition."""
@@ -108,20 +76,3 @@ class Engines:
                 "ahead of" if skew > 0 else "behind",
                 queue,
             )
-
-    def note_takeover(self) -> None:
-        """A partition has another engine, which may be older."""
-        self._offered = set()
-
-    def has_offered(self, feature: EngineFeature, grant: Grant) -> bool:
-        """Whether the engine of a job is known to have a feature."""
-        return (grant.queue, feature) in self._offered
-
-    async def offers(self, feature: EngineFeature, grant: Grant) -> bool:
-        """Ask the engine of a job. Raises `LogUnavailable` and `ReplyTimeout`."""
-        offered = self._offered  # a takeover discards the answer with this set
-        probe = feature.probe(job_id=grant.job_id, worker_id=self._worker_id, attempt=0)
-        if isinstance(await self._client.execute(probe, timeout=_REPLY_SECONDS), InvalidReply):
-            return False
-        offered.add((grant.queue, feature))
-        return True
