@@ -17,7 +17,7 @@ import pytest
 from mcp import Client
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from tests.cli.running import SECONDS
-from tests.handler.lenient.test_steps import unknown
+from tests.handler.durable.test_steps import unknown
 from tests.monitor.test_assistants import call
 
 from tidelog import App, JobContext, NewJob, Schedule, Step, StrictContext, returning

@@ -31,7 +31,7 @@ SUBJECTS = {
     "client": Subject(("services/tidelog/client/**/*.py",)),
     "strict": Subject(
         ("services/tidelog/handler/durable/strict/*.py",),
-        ("tests/handler/strict", "tests/testing/test_retry_on.py"),
+        ("tests/handler/durable", "tests/testing/test_retry_on.py"),
     ),
     "large-values": Subject(
         (

@@ -16,7 +16,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.handler.strict.generated import (
+from tests.handler.durable.generated import (
     LONGEST_RUN,
     SEEDS,
     World,
@@ -25,7 +25,7 @@ from tests.handler.strict.generated import (
     send_signals,
     start_job,
 )
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 from tests.releases.checkout import ROOT, extract
 from tests.releases.stored import RELEASES
 

@@ -10,7 +10,7 @@ from collections import Counter
 from copy import deepcopy
 
 import pytest
-from tests.handler.strict.generated import (
+from tests.handler.durable.generated import (
     EXTRA,
     LONGEST_RUN,
     SEEDS,
@@ -22,7 +22,7 @@ from tests.handler.strict.generated import (
     send_signals,
     start_job,
 )
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import NotRequeueable
 

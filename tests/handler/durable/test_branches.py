@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from itertools import count
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import CallFailed, Retry, Step, StepFailed, StrictContext
 

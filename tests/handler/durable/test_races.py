@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import GiveUp, NotRequeueable, Retry, Snooze, Step, StepFailed, StrictContext
 

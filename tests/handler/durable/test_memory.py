@@ -8,7 +8,7 @@ import traceback
 from weakref import WeakSet
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import InvalidStep, Snooze, StrictContext
 from tidelog.handler.durable.strict.tries import running_step

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import (
     App,

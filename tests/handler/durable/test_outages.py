@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import GiveUp, Retry, Snooze, Step, StepFailed, StrictContext, TryAgain
 from tidelog.encryption import Encryption, Keys

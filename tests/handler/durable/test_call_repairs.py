@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from tests.handler.lenient.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
+from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
 from tidelog import CallFailed, GiveUp, JobContext, Signal
 from tidelog.testing import Harness

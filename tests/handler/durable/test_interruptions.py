@@ -8,7 +8,7 @@ from signal import SIGTERM
 from subprocess import CalledProcessError
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import InvalidStep, Retry, Snooze, Step, StrictContext
 from tidelog.roles.worker.runner.group_stop import watch_for_stop

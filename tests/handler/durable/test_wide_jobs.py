@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.handler.strict.shop import JOB, let_workers_linger
+from tests.handler.durable.shop import JOB, let_workers_linger
 
 from tidelog import StrictContext
 from tidelog.handler.durable.step_records import StepRecords

@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from pydantic import BaseModel, Field
-from tests.handler.lenient.test_steps import JOB, started, unknown
+from tests.handler.durable.test_steps import JOB, started, unknown
 
 from tidelog import JobContext, Snooze, returning
 

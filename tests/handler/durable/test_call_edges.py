@@ -8,8 +8,8 @@ from functools import partial
 
 from tests.core import playing
 from tests.core.test_remote_parents import Partitions
-from tests.handler.lenient.test_call_repairs import repaired
-from tests.handler.lenient.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
+from tests.handler.durable.test_call_repairs import repaired
+from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 from tests.values.encryption.test_jobs import shop as encrypted_shop
 
 from tidelog import CallFailed, JobContext, Signal

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from tests.handler.lenient.test_steps import JOB, recorded, started
+from tests.handler.durable.test_steps import JOB, recorded, started
 
 from tidelog import App, CallFailed, GiveUp, JobContext
 from tidelog.encryption import Encryption, Keys

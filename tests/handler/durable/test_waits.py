@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from pydantic import BaseModel, SecretStr
-from tests.handler.lenient.test_steps import JOB, recorded, started
+from tests.handler.durable.test_steps import JOB, recorded, started
 
 from tidelog import App, GiveUp, InvalidCommand, JobContext, PayloadTooLarge, Result, SignalTimeout, Snooze
 from tidelog.testing import Harness

@@ -6,9 +6,9 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from tests.handler.strict.shop import JOB
-from tests.handler.strict.test_deploys import DAY, ONCE, order, trip
-from tests.handler.strict.test_doubts import mails
+from tests.handler.durable.shop import JOB
+from tests.handler.durable.test_deploys import DAY, ONCE, order, trip
+from tests.handler.durable.test_doubts import mails
 
 from tidelog import App, DefinitionError, GiveUp, JobContext, Retry, Step, StepFailed, StrictContext
 

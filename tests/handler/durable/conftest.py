@@ -1,7 +1,7 @@
 from contextlib import ExitStack
 
 import pytest
-from tests.handler.strict.shop import StrictShop
+from tests.handler.durable.shop import StrictShop
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from itertools import count
 from math import inf
 from zlib import crc32
 
-from tests.handler.strict.shop import JOB, let_workers_linger
+from tests.handler.durable.shop import JOB, let_workers_linger
 
 from tidelog import App, CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
 from tidelog.core.rules import outcome

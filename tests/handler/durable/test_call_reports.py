@@ -7,7 +7,7 @@ import gc
 from contextlib import suppress
 
 import pytest
-from tests.handler.lenient.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
+from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
 from tidelog import CallFailed, GiveUp, JobContext, Retry
 from tidelog.testing import WorkerSettings

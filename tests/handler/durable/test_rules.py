@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import App, DefinitionError, InvalidStep, JobContext, Step, StrictContext
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from unittest.mock import create_autospec, patch
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import Retry, Snooze, Step, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys

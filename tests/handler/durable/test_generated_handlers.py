@@ -7,8 +7,8 @@ import random
 from collections import Counter
 
 import pytest
-from tests.handler.strict import generated
-from tests.handler.strict.generated import (
+from tests.handler.durable import generated
+from tests.handler.durable.generated import (
     LONGEST_RUN,
     MISTAKES,
     SEEDS,
@@ -19,7 +19,7 @@ from tests.handler.strict.generated import (
     linger_in_small_jobs,
     run_job,
 )
-from tests.handler.strict.shop import JOB
+from tests.handler.durable.shop import JOB
 
 from tidelog import NotRequeueable
 from tidelog.handler.durable.strict import room
