@@ -156,10 +156,8 @@ nav:
           - contract/chunks.md
           - contract/following.md
           - contract/in-process.md
-          - contract/strict.md
+          - contract/durable.md
           - contract/undo.md
-          - contract/lenient.md
-          - contract/editions.md
           - contract/django.md
           - contract/observers.md
           - contract/sources-and-sinks.md
