@@ -1,4 +1,4 @@
-"""What a worker tells operators about the steps of a strict handler, beyond their records.
+"""What a worker tells operators about the steps of a durable handler, beyond their records.
 
 Notes travel with commands that are sent anyway, and the engine only copies them into its events. No decision
 and no replay depends on them, so a worker may leave some out.

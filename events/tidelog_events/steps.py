@@ -95,7 +95,7 @@ class StepKind(StrEnum):
 
 
 class StepMark(StrEnum):
-    """What a strict handler notes with a step, for its later attempts and versions."""
+    """What a durable handler notes with a step, for its later attempts and versions."""
 
     UNDO = "undo"
     """The handler began the step while it was handling its own exception. For undos, see `ON_CANCEL`."""
@@ -196,7 +196,7 @@ def _origin(name: str, kind: StepKind) -> tuple[str, int | None]:
 class StepValue(Message):
     """A recorded step, as a worker receives it. `child` is set if the step belongs to a call.
 
-    `handler_version` is the version of the job type, if a strict handler has recorded the step or has begun
+    `handler_version` is the version of the job type, if a durable handler has recorded the step or has begun
     the wait that it ends. `marks` are those of `record_step`.
     """
 
@@ -241,7 +241,7 @@ class JobStep:
         at: when it was recorded.
         child_id: the job that a call has started. None for other steps.
         call: the name of that call. None for other steps.
-        try_number: the try of that call, or the try of a strict step that has failed, from 1. Otherwise None.
+        try_number: the try of that call, or of a durable step that has failed, from 1. Otherwise None.
         failed_step: for such a failure, the name that the handler has used. Otherwise None.
     """
 

@@ -131,7 +131,7 @@ async def _read_calls(connection: Connection, caller: JobId) -> _RecordedCalls:
         if child is not None:
             call_name = name if kind == StepKind.OUTPUT else name.partition(":")[2]
             calls.newest[call_name] = kind, child
-        elif version is not None:  # a strict handler records each failure, caught or not
+        elif version is not None:  # a durable handler records each failure, caught or not
             continue
         elif is_failure_record(name, kind) and (failure := FAILURE_NAME.fullmatch(name)):
             calls.is_caught[failure["step"]] = failure["verb"] == TryName.FAILED

@@ -167,7 +167,7 @@ FAILURES = _define(
 STEP_FAILURES = _define(
     "counter",
     "step_failures_total",
-    "Failed tries of the steps of strict handlers. The labels are as for failed attempts.",
+    "Failed tries of the steps of durable handlers. The labels are as for failed attempts.",
     *FAILURES.labels,
 )
 SLOTS = _define("gauge", "worker_slots", "How many jobs the worker can run at once.")

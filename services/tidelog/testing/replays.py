@@ -1,4 +1,4 @@
-"""`Harness(replay=True)`: compares the path of a strict handler with that of its earlier attempts."""
+"""`Harness(replay=True)`: compares the path of a durable handler with that of its earlier attempts."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class WorkerMetrics:
         self._chunks.labels(wire_name).observe(jobs)
 
     def failed_try(self, grant: Grant, error: str, *, is_last: bool) -> None:
-        """A step of a strict handler has failed."""
+        """A step of a durable handler has failed."""
         final = "yes" if is_last else "no"
         self._failed_tries.labels(grant.queue, grant.wire_name, _label(error), final).inc()
 
