@@ -20,7 +20,7 @@ from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.codec import decode_reply, encode_command, encode_reply
 from tidelog_events.commands import Claim
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.parsing import invalid, parse_command, read_object
+from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.transitions import Leased, Returned
 
 PARTITIONS = 4
@@ -52,11 +52,10 @@ class Fleet:
         due, started: the times of each job.
         ran_on: the worker of each job.
         waits: for each job, for how long it was due while one worker of its queue had a free slot.
-        unknown_fields: the fields that the engines reject, as those of earlier releases do.
     """
 
-    def __init__(self, trip=0.008, unknown_fields=()):
-        self.now, self.trip, self.unknown_fields = 0.0, trip, unknown_fields
+    def __init__(self, trip=0.008):
+        self.now, self.trip = 0.0, trip
         self.installation = Installation(PARTITIONS, now=Instant(0))
         self.workers: dict[str, FleetWorker] = {}
         self.claims: list[tuple[float, Claim]] = []
@@ -173,10 +172,7 @@ class Fleet:
     def _decide(self, commands):
         outputs = list(self.installation.pass_time(Instant(round(self.now * SECOND))))
         for raw in commands:
-            given = read_object(raw)
-            command = parse_command(given)
-            if unknown := [name for name in given if name in self.unknown_fields]:
-                command = invalid(command, unknown[0], "is an unknown field")
+            command = parse_command(read_object(raw))
             outputs += self.installation.command(command, (next(self._numbers),))
         replies = {}
         for output in outputs:

@@ -65,16 +65,13 @@ def test_a_watch_that_may_be_lost_is_repeated(loss, seconds) -> None:
     assert watched(sim) == [("q", 15.0)]
 
 
-def test_after_a_takeover_a_worker_tries_again_what_the_old_engine_has_rejected(caplog) -> None:
+def test_a_rejected_watch_is_logged_and_repeated_after_a_delay(caplog) -> None:
     sim = Simulation(wait_seconds=0)
     sim.reject(sim.watches[0])
+    assert not sim.sent
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
     sim.advance(1)
-    assert (slots(sim), watched(sim)) == ([("q", 1, 0.0)], [])
-    sim.reject(sim.claim())
-    assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR"]
-    sim.take_over()
-    sim.grant(sim.claim())
-    assert watched(sim) == [("q", 15.0)]
+    assert (slots(sim), watched(sim)) == ([], [("q", 15.0)])
 
 
 def test_slots_are_claimed_together_with_the_reports_that_freed_them() -> None:

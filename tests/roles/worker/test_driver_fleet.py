@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from random import Random
 from statistics import mean
 
 import pytest
-from tests.roles.worker.fleet import PARTITIONS, Fleet
-
-from tidelog.roles.worker.driver_port import Answered
-from tidelog_events.replies import Hello
+from tests.roles.worker.fleet import Fleet
 
 
 def named(count):
@@ -104,14 +100,13 @@ def test_the_one_free_worker_is_found_among_busy_ones(busy):
 
 
 @pytest.mark.parametrize(("idle", "concurrency", "trip"), [(8, 1, 0.15), (8, 4, 0.15), (50, 1, 0.005)])
-@pytest.mark.parametrize("unknown_fields", [(), ("watch",)])
-def test_more_urgent_idle_queues_do_not_keep_a_backlog_waiting(idle, concurrency, trip, unknown_fields):
-    fleet = Fleet(trip, unknown_fields)
+def test_more_urgent_idle_queues_do_not_keep_a_backlog_waiting(idle, concurrency, trip):
+    fleet = Fleet(trip)
     fleet.add_worker((), queues=(*named(idle), "backlog"), concurrency=concurrency)
     fleet.run(5)
     for _ in range(400):
         fleet.enqueue("backlog")
-    fleet.run(100 * trip + (25 if unknown_fields else 0))
+    fleet.run(100 * trip)
     assert len(fleet.started) > 90
 
 
@@ -387,45 +382,17 @@ def test_a_busy_worker_still_shows_that_it_serves_each_queue():
     assert Counter(claim.queue for claim in fleet.claims_since(6)) == dict.fromkeys(named(3), 4)
 
 
-@pytest.mark.parametrize("unknown_fields", [(), ("watch",)])
-def test_until_empty_polls_only_when_the_work_is_done(unknown_fields):
-    fleet = Fleet(unknown_fields=unknown_fields)
+def test_until_empty_polls_only_when_the_work_is_done():
+    fleet = Fleet()
     worker = fleet.add_worker(named(30), until_empty=True)
     parent = fleet.enqueue("q29", 10)
     child = fleet.enqueue("q7", parents=[parent])
     fleet.run(9)
-    assert len(fleet.claims_since(3)) < (200 if unknown_fields else 1)
+    assert len(fleet.claims_since(3)) == 0
     assert not worker.driver.is_draining
-    fleet.run(12 if unknown_fields else 2)
+    fleet.run(2)
     assert child in fleet.started
     assert worker.driver.is_done()
-
-
-@pytest.mark.parametrize("queues", [1, 30])
-@pytest.mark.parametrize("unknown_fields", [("watch",), ("watch", "prefetch", "policies", "policies_id")])
-def test_with_an_engine_of_an_earlier_release_a_worker_polls(queues, unknown_fields, caplog):
-    fleet = Fleet(unknown_fields=unknown_fields)
-    fleet.add_worker(named(queues), prefetch=50)
-    fleet.run(20)
-    assert len(fleet.claims_since(10)) <= 10 * 20
-    jobs = [fleet.enqueue(queue) for queue in named(queues) * 20]
-    fleet.run(5)
-    assert max(map(fleet.delay, jobs)) < 3
-    assert {record.levelno for record in caplog.records} == {logging.WARNING}
-    assert len(caplog.records) <= 4, "one for each partition"
-
-
-def test_once_the_engine_is_upgraded_a_worker_stops_polling_in_rotation():
-    fleet = Fleet(unknown_fields=("watch",))
-    worker = fleet.add_worker(named(30), concurrency=1)
-    fleet.run(5)
-    fleet.unknown_fields = ()
-    fleet.tell(worker, *(Answered(Hello(partition=each)) for each in range(PARTITIONS)))
-    fleet.run(1)  # after any takeover, the worker asks each queue once, which would find the job too
-    job = fleet.enqueue("q29")
-    fleet.run(0.25)
-    assert job in fleet.started
-    assert {claim.queue for claim in fleet.claims_since(5) if claim.watch} == set(named(30))
 
 
 def test_until_empty_polls_only_the_queue_whose_job_is_held_back():

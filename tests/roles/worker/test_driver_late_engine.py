@@ -27,16 +27,16 @@ from tidelog_events.specs import Progress
 PARTITION = partition_of("q", PARTITIONS)
 
 
-def grant(sim, claim, *, log_renews=True):
+def grant(sim, claim):
     job = sim.job("a")
-    reply = replace(granting(claim, job).answer, partition=PARTITION, log_renews=log_renews or None)
+    reply = replace(granting(claim, job).answer, partition=PARTITION)
     sim.step(Answered(reply))
     return job
 
 
-def running(*, log_renews=True):
+def running():
     sim = Simulation()
-    job = grant(sim, sim.claim(), log_renews=log_renews)
+    job = grant(sim, sim.claim())
     sim.step(Began(key_of(job), None))
     return sim, job
 
@@ -124,41 +124,26 @@ def test_a_confirmation_that_comes_after_the_end_of_the_lease_renews_nothing():
     assert sim.stopped == [(key_of(job), "LEASE_LOST")]
 
 
-def test_an_engine_of_an_earlier_release_must_answer_itself():
-    sim, job = running(log_renews=False)
-    wait(sim, 60, lambda ids, _: Appended(ids, is_durable=True))
-    assert sim.stopped == [(key_of(job), "LEASE_LOST")]
-    assert not any(each.is_durable for each in sim.sent)
-
-
-@pytest.mark.parametrize(
-    ("partition", "log_renews", "is_lost"),
-    [(PARTITION, None, True), (PARTITION, True, False), ((PARTITION + 1) % PARTITIONS, None, False)],
-)
-def test_a_takeover_by_an_earlier_release_ends_the_leases_that_only_the_log_has_renewed(
-    partition, log_renews, is_lost
-):
-    sim, job = running()
-    wait(sim, 120)
-    sim.step(Answered(Hello(partition=partition, log_renews=log_renews)))
-    assert sim.stopped == [(key_of(job), "LEASE_LOST")] * is_lost
-
-
-def test_a_quick_takeover_by_an_earlier_release_keeps_a_lease():
+def test_a_takeover_keeps_the_leases_that_only_the_log_has_renewed():
     sim, _ = running()
-    wait(sim, 100)
-    sim.renew(sim.heartbeats[-1])
-    sim.take_over()
-    wait(sim, 20)
-    assert not sim.stopped
-
-
-def test_an_upgraded_engine_protects_the_leases_of_its_predecessor():
-    sim, _ = running(log_renews=False)
-    sim.step(Answered(Hello(partition=PARTITION, log_renews=True)))
+    wait(sim, 120)
+    sim.step(Answered(Hello(partition=PARTITION)))
     wait(sim, 120)
     assert not sim.stopped
     assert any(isinstance(action, Extend) for action in sim.actions)
+
+
+@pytest.mark.parametrize(
+    ("taken_over", "is_lost"), [(None, True), (PARTITION, False), ((PARTITION + 1) % PARTITIONS, True)]
+)
+def test_after_a_rejected_heartbeat_the_log_renews_nothing_until_a_takeover(taken_over, is_lost):
+    sim, job = running()
+    wait(sim, 21)
+    sim.reject(sim.heartbeats[0])
+    if taken_over is not None:
+        sim.step(Answered(Hello(partition=taken_over)))
+    wait(sim, 60, lambda ids, _: Appended(ids, is_durable=True))
+    assert sim.stopped == [(key_of(job), "LEASE_LOST")] * is_lost
 
 
 @pytest.mark.parametrize("answer", ["not renewed", "invalid", "cancel requested"])

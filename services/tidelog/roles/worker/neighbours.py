@@ -9,15 +9,14 @@ from tidelog.roles.worker.outcomes import logger
 from tidelog.util.liveness import remove_file_of
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import ExpireWorker
-from tidelog_events.identity import ClientId, WorkerId
+from tidelog_events.identity import WorkerId
 
 _APPEND_SECONDS: Final = 5.0
 
 
 async def report_dead_worker(producer: Producer, topic: str, partitions: int, worker_id: str) -> None:
     """Append `expire_worker` to each partition of the commands topic."""
-    # Nobody reads the reply. Without `reply_to`, an engine before 0.10.0 would warn and write to `rejects`.
-    value = encode_command(ExpireWorker(worker_id=WorkerId(worker_id), reply_to=ClientId(worker_id)))
+    value = encode_command(ExpireWorker(worker_id=WorkerId(worker_id)))
     records = [NewRecord(topic, partition, worker_id.encode(), value) for partition in range(partitions)]
     await producer.append(records, timeout=_APPEND_SECONDS)
     remove_file_of(worker_id)

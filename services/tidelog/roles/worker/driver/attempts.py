@@ -241,24 +241,14 @@ class Attempts:
     def renew_by_log(self, command_ids: Iterable[CommandId], now: float) -> None:
         """The log has stored these commands durably. Their heartbeats renew the leases that still hold."""
         for heartbeat in self._heartbeats.unanswered(command_ids):
-            if heartbeat.partition in self._heartbeats.log_renews:
+            if heartbeat.partition not in self._heartbeats.rejecting:
                 for lease in map(self._held.get, heartbeat.leases):
                     if lease is not None and lease.phase is not Phase.CLOSED and now < lease.valid_until:
                         self._extend(lease, heartbeat.sent_at)
 
-    def note_engine(self, partition: Partition, *, log_renews: bool) -> None:
-        """Note whether a partition's engine reads the log before it expires a lease.
-
-        If it does not, the leases last only as long as an engine has confirmed.
-        """
-        if log_renews:
-            self._heartbeats.log_renews.add(partition)
-        elif partition in self._heartbeats.log_renews:
-            self._heartbeats.log_renews.remove(partition)
-            for lease in self._held.values():
-                if lease.partition == partition:
-                    lease.valid_until = lease.answered_until
-                    self._schedule_check(lease)
+    def trust_log(self, partition: Partition) -> None:
+        """After a grant or a takeover, a partition's heartbeats count again once the log has stored them."""
+        self._heartbeats.rejecting.discard(partition)
 
     def confirm(self, row: ReportedRow, now: float) -> None:
         """Take an engine's result for an outcome."""
@@ -343,9 +333,9 @@ class Attempts:
         outcome = row.outcome
         lease = self._held.get(_key(outcome))
         fields = job_fields(outcome if lease is None else lease.grant)
-        log_renews = partition_of(queue_of(outcome.job_id), self._partitions) in self._heartbeats.log_renews
+        partition = partition_of(queue_of(outcome.job_id), self._partitions)
         has_lapsed = lease is not None and lease.valid_until <= now
-        if row.is_stored and log_renews and not has_lapsed:
+        if row.is_stored and partition not in self._heartbeats.rejecting and not has_lapsed:
             logger.warning(
                 "The outcome of job %s, attempt %d (%s), waits in the log, and counts once an engine reads "
                 "it. The queue's engine is far behind, or none runs: see `tidelog doctor`.",
@@ -357,8 +347,8 @@ class Attempts:
         else:
             logger.error(
                 "The outcome of job %s, attempt %d (%s), was not confirmed before its lease expired, so the "
-                "job may run again. This process stalled, the log did not take the report, or an engine "
-                "before 0.11.0 did not answer: see `tidelog doctor`.",
+                "job may run again. This process stalled, the log did not take the report, or the engine "
+                "rejected a heartbeat: see `tidelog doctor`.",
                 outcome.job_id,
                 outcome.attempt,
                 outcome.TYPE,
@@ -371,11 +361,19 @@ class Attempts:
         return self._heartbeats.fail(command_id) is not None
 
     def reject_heartbeat(self, command_id: CommandId) -> bool:
-        """An engine rejected a heartbeat, so that it renews nothing. Returns False if the id is unknown."""
+        """An engine rejected a heartbeat. Returns False if the id is unknown.
+
+        The leases of its partition now last only as long as an engine has confirmed.
+        """
         heartbeat = self._heartbeats.fail(command_id)
-        if heartbeat is not None:
-            self.note_engine(heartbeat.partition, log_renews=False)
-        return heartbeat is not None
+        if heartbeat is None:
+            return False
+        self._heartbeats.rejecting.add(heartbeat.partition)
+        for lease in self._held.values():
+            if lease.partition == heartbeat.partition:
+                lease.valid_until = lease.answered_until
+                self._schedule_check(lease)
+        return True
 
     # Time
 

@@ -7,8 +7,9 @@ which is earlier, so it never relies on a lease that has expired.
 A heartbeat counts as soon as one of two things has happened:
 
 - An engine has answered it. That is the normal way.
-- The log has stored it durably within the lease, and the partition's engine has announced `log_renews`. Such
-  an engine reads the heartbeat before it lets the lease expire (docs/adr/0022-leases-follow-the-log.md).
+- The log has stored it durably within the lease. An engine reads the heartbeat before it lets the lease
+  expire (docs/adr/0022-leases-follow-the-log.md). This does not count after the engine has rejected a
+  heartbeat, because it may reject the following ones too.
 """
 
 from __future__ import annotations
@@ -128,7 +129,7 @@ class Heartbeats:
     """Renews leases after a third of their time, and more often while the last heartbeat does not count.
 
     Attributes:
-        log_renews: the partitions whose engines have announced `log_renews`.
+        rejecting: the partitions whose engines have rejected a heartbeat since their last grant or takeover.
     """
 
     def __init__(
@@ -139,7 +140,7 @@ class Heartbeats:
         self._lease_seconds = settings.lease_seconds
         self._next_id = next_id
         self._sent: OrderedDict[CommandId, SentHeartbeat] = OrderedDict()
-        self.log_renews: set[Partition] = set()
+        self.rejecting: set[Partition] = set()
 
     def due_at(self, lease: HeldLease) -> float:
         """When the next heartbeat for a lease is due."""
@@ -228,5 +229,5 @@ class Heartbeats:
             slots=self._concurrency,
         )
         seconds_left = min(lease.valid_until for lease in leases) - now
-        is_durable = partition in self.log_renews and seconds_left < _DURABLE_SHARE * self._lease_seconds
+        is_durable = partition not in self.rejecting and seconds_left < _DURABLE_SHARE * self._lease_seconds
         return Outgoing(leases[0].grant.queue, command_id, command, is_durable)
