@@ -208,12 +208,6 @@ class StepValue(Message):
     marks: tuple[str, ...] | UnsetType = UNSET
 
     @property
-    def is_lenient_failure(self) -> bool:
-        """Whether this is a failure of a handler with a `JobContext`, which a strict one cannot raise."""
-        is_lenient = not self.handler_version and self.kind is not StepKind.SLEEP
-        return is_lenient and is_failure_record(self.name, self.kind)
-
-    @property
     def origin(self) -> tuple[str, int | None]:
         """Split a name such as `call#2:invoice` into the name that the handler used and the number.
 

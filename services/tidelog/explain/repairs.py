@@ -241,7 +241,7 @@ def _last_point_of_no_return(records: Mapping[int, StepRecord]) -> int:
 def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:
     """The positions and names of the work that may have run because of a failure or a timeout.
 
-    A handler with a `JobContext` marks nothing, so all its work after a failure counts.
+    The records that a handler with a `JobContext` has left have no marks, so all work after a failure counts.
     """
     failed: set[str] = set()
     for position, step in enumerate(records):

@@ -68,7 +68,7 @@ class Redactor:
     keys, and the values of names that end in `password`, `secret`, `token`, `api_key` and the like. It cannot
     find a secret that nothing marks as one.
 
-        app = App(edition=2, redact=Redactor(names=["iban"], patterns=[r"\\b\\d{16}\\b"]))
+        app = App(redact=Redactor(names=["iban"], patterns=[r"\\b\\d{16}\\b"]))
 
     Args:
         names: more names whose values are secret, as in `iban=…`, `"iban": "…"` and `--iban …`. Case does not

@@ -1,7 +1,7 @@
-"""Redacts the recorded failure of a step for the people who see it decrypted.
+"""Redacts the failures that handlers with a `JobContext` have recorded, in the releases 0.4.0 to 0.11.0.
 
-With encryption, `lenient/stored_errors.py` records an exception with its secrets, so that a later attempt
-gets all of it. What it would have left out without encryption is masked here.
+A reader of the package can skip this module. With encryption, such a record has the whole exception with its
+secrets. For the people who see it decrypted, this masks what it would have lacked without encryption.
 """
 
 from __future__ import annotations

@@ -15,9 +15,10 @@ from pydantic_core import ErrorDetails
 from pydantic_core.core_schema import ErrorType
 
 from tidelog.admin.check.shapes import HIDDEN_KEY, MAX_ITEMS, holds_for_shape
-from tidelog.admin.check.step_types import StepCall, step_calls
+from tidelog.admin.check.step_types import StepCall, masked_names, step_calls
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.durable.strict.versions import Past, version_conflict
+from tidelog.handler.durable.strict.old_data import OldFailures, UnknownBranch, has_old_failures
+from tidelog.handler.durable.strict.versions import NEEDS_CONTEXT, Past, version_conflict
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.topics.source_record import StoredRecord
 from tidelog.values.typed.hints import UnfitValue
@@ -52,14 +53,12 @@ class Decoder:
 
     Attributes:
         names: the arguments, fields and aliases in the types of the handler and its steps.
-        is_lenient: whether the source code of the handler has a step, a wait or a call with a `JobContext`.
     """
 
     def __init__(self, definition: AnyJobDefinition, *, is_shape: bool) -> None:
         self._definition = definition
         self._is_shape = is_shape
         self._calls, self._has_all_calls = step_calls(definition)
-        self.is_lenient = definition.version is None and bool(self._calls)
         schemas = [definition.signature.schema, *(c.returns.schema for c in self._calls if c.returns)]
         nodes = list(_nodes(schemas))
         self.names = {name for node in nodes for name in _names(node)}
@@ -98,11 +97,26 @@ class Decoder:
         cause = f"the type of the step `{name}` is not imported at run time, or cannot be stored"
         return None if name is None else Misfit(cause, "quarantined" if has_steps else "dead-lettered")
 
+    def check_context(self, *, has_begun: bool) -> Misfit | None:
+        """What is wrong if the handler takes no `StrictContext`. `has_begun` is as in `JobShape`."""
+        if self._definition.version is not None:
+            return None
+        if has_begun:
+            return Misfit(NEEDS_CONTEXT)
+        if self._calls:
+            return Misfit("steps need a `StrictContext`, not a `JobContext`", "dead-lettered")
+        return None
+
     def check_path(self, steps: Sequence[StepValue], *, has_middleware: bool) -> Misfit | None:
         """Why a strict handler would not replay these steps. Middleware may have steps of its own."""
         version = self._definition.version
         if (conflict := version_conflict(steps, version)) is not None:
             return Misfit(conflict)
+        if version is not None and has_old_failures(steps):
+            try:
+                OldFailures(steps, str)
+            except UnknownBranch as error:
+                return Misfit(masked_names(str(error), self._calls))
         names = Past(steps, version or 0, self._definition.removed_steps).required
         if version is None or not steps or not (names or self._is_shape):
             return None

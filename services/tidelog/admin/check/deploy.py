@@ -15,6 +15,7 @@ from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally, D
 from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.admin.check.shapes import JobShape, Shapes, example_of
 from tidelog.handler.durable.strict.undo import RecordedUndo
+from tidelog.handler.durable.strict.versions import has_own_records
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
@@ -31,9 +32,10 @@ from tidelog_events.steps import StepValue
 from tidelog_events.undos import ON_CANCEL, Undos
 from tidelog_events.wire import decode
 from tidelog_projections.projection import Projection
-from tidelog_projections.read import jobs
+from tidelog_projections.read import jobs, queries
 from tidelog_projections.read.payloads_in_use import (
     JobPast,
+    LiveJob,
     dead_letters,
     job_past,
     last_enqueues,
@@ -140,14 +142,22 @@ class _Reader:
                 await self._check(JobShape("schedule", queue, wire_name, None, schedule_id=after), payload)
         job = None
         while page := await read(live_jobs, job):
+            begun = await self._begun(page)
             for job in page:
-                shape = JobShape("waiting", job.queue, job.wire_name, None)
-                shape.is_new = not (job.steps or job.returned)  # each wait is a return
+                shape = JobShape("waiting", job.queue, job.wire_name, None, has_begun=job.job_id in begun)
                 await self._check(shape, job.payload, job.steps, job.job_id)
         if self._installation.replay:
             for queue, wire_name, count in await read(dead_letters, list(self._strict)):
                 shape = JobShape("waiting", queue, wire_name, None, count=count)
                 self._report.skip("Dead letters, which a requeue would give to this code", wire_name, shape)
+
+    async def _begun(self, page: Sequence[LiveJob]) -> set[JobId]:
+        """The jobs that have recorded a step, or are in a wait, which has no record before its end."""
+        begun = {job.job_id for job in page if has_own_records(job.steps)}
+        if released := [job.job_id for job in page if job.returned and job.job_id not in begun]:
+            records = await self._installation.projection.read(queries.jobs, released)
+            begun.update(job_id for job_id, record in records.items() if record.wait and record.wait.named)
+        return begun
 
     async def read_log(self) -> bool:
         """Check the sample. Returns False if it stopped at its limit."""
@@ -209,8 +219,7 @@ class _Reader:
             undos, values = Undos.of(steps), {step.name: step.value for step in steps}
             for name in undos.pending:
                 undo = decode(RecordedUndo, values[ON_CANCEL + name])
-                child = replace(job, queue=undo.queue, wire_name=undo.wire_name)
-                child.is_new = undos.cancellation is None
+                child = replace(job, queue=undo.queue, wire_name=undo.wire_name, has_begun=False)
                 await self._check(child, undo.payload)
             if undos.cancellation is not None:  # its handler never runs again
                 return

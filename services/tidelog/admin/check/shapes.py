@@ -42,8 +42,8 @@ class JobShape(msgspec.Struct, omit_defaults=True):
     schedule_id: str | None = None
     at: str | None = None
     count: int = 1
-    is_new: bool = False
-    """Whether they are known to have neither recorded a step nor waited."""
+    has_begun: bool = False
+    """Whether they have recorded a step or begun a wait, so that only a durable handler can continue them."""
 
 
 class Shapes(msgspec.Struct):

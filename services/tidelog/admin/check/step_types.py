@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from tidelog.handler.definitions import AnyJobDefinition
@@ -25,6 +25,7 @@ _KINDS: Final = {
     "race": StepKind.STEP,
     "on_cancel": StepKind.STEP,
 }
+QUOTED: Final = re.compile(r"""(?<!\w)(['"])((?:\\.|(?!\1).)*)\1""")
 _VARIABLE: Final = "{…}"
 
 
@@ -52,6 +53,15 @@ class StepCall(NamedTuple):
         if others:
             pattern += f".*{others[-1]}"
         return re.fullmatch(pattern, stored_name) is not None
+
+
+def masked_names(message: str, calls: Sequence[StepCall]) -> str:
+    """Replace each quoted name with its spelling in the source code, since it may have values."""
+
+    def spelling(quoted: re.Match[str]) -> str:
+        return next((f"`{call.name}`" for call in calls if call.matches(quoted[2])), "`{…}`")
+
+    return QUOTED.sub(spelling, message)
 
 
 def step_calls(definition: AnyJobDefinition) -> tuple[list[StepCall], bool]:

@@ -6,10 +6,10 @@ deferred (`checkpoint.py`), so recording a step does not write the earlier ones 
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2b
-from itertools import dropwhile, islice, starmap, takewhile
+from itertools import accumulate, dropwhile, islice, starmap, takewhile
 from operator import attrgetter
 from typing import Final
 
@@ -54,6 +54,8 @@ from tidelog_events.undos import NO_UNDOS, Undos
 from tidelog_events.wire import Message, decode, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
+_MAX_RETRIED_BYTES: Final = 64 * 1024
+"""For the names in `retried_steps`, which are outside the bound of the steps but must fit into an entry."""
 SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","lost":true,"has_worked":true}')
 """No `CallFailure` without a cause is longer."""
 
@@ -120,7 +122,7 @@ class Journal(Message, omit_defaults=True):
         stopping: the open calls whose children were cancelled because of this job.
         inherited: how many steps its last requeue has kept. Their attempt numbers are used again.
         retry_steps, cleaned_up_after: as in the `DeadLettered` of the job, until it is requeued.
-        unordered_steps: as in `Grant`.
+        unordered_steps, retried_steps: as in `Grant`.
         handler_versions: the `handler_version` of the steps that have one, by their positions.
         wait_versions: the same for the `sleeps` and `timeouts`, by their names.
         marks: the marks of the steps that have some, by their names.
@@ -147,6 +149,7 @@ class Journal(Message, omit_defaults=True):
     marks: dict[str, tuple[str, ...]] = {}  # noqa: RUF012
     first_version: int | None = None
     earlier_returns: int = 0
+    retried_steps: tuple[str, ...] = ()
 
     @property
     def next_timeout(self) -> Instant | None:
@@ -323,13 +326,23 @@ class Journal(Message, omit_defaults=True):
             self.cursor = NULL
             self._drop(range(event.kept_steps, len(self.steps)))
             self.unordered_steps = min(self.unordered_steps, len(self.steps))
+            if not self.unordered_steps:
+                self.retried_steps = ()
         elif event.dropped_steps:
+            records = self.values()
             self._drop(frozenset(event.dropped_steps))
-            if self.handler_versions and event.dropped_steps != self.retry_steps:
+            if event.dropped_steps != self.retry_steps:
                 self.unordered_steps = len(self.steps)
+                self._note_retries(records[position].origin[0] for position in event.dropped_steps)
         self.waits, self.inherited, self.retry_steps, self.cleaned_up_after = 0, len(self.steps), (), None
         has_failed_calls = any(step.kind is StepKind.CALL_FAILED for step in self.steps.values())
         self.steps_at_requeue = len(self.steps) if has_failed_calls else 0
+
+    def _note_retries(self, failed: Iterable[str]) -> None:
+        """Add to `retried_steps`. A step whose name finds no room there counts as new work."""
+        names = [name for name in dict.fromkeys((*failed, *self.retried_steps)) if name not in self.steps]
+        totals = list(accumulate(len(encode(name)) for name in names))
+        self.retried_steps = tuple(names[: bisect_right(totals, _MAX_RETRIED_BYTES)])
 
     def position_of(self, name: str) -> int | None:
         """The position of a step, or of its first recorded failure or call. None if there is none."""

@@ -206,16 +206,10 @@ def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repa
         return waiting_again(repairs, job, last, "To wait for the signal again:", then + anew)
     if job.state is JobState.QUARANTINED and (signal := wrong_signal(diagnostics, job.terminal_cause)):
         return waiting_again(repairs, job, signal, "To send another signal, first run", then)
-    if repairs.cleaned_up_after:
-        aim = "run the failed step again"
-    elif job.state is JobState.QUARANTINED and any(
-        s.is_lenient_failure for o in operations for s in o.records
-    ):
-        aim = "go on with a handler that now takes a StrictContext"
-    else:
+    if not repairs.cleaned_up_after:
         return anew
     retry = suggest("requeue", job.job_id, retry_failed=True)
-    return f" {repairs.requeue(retry_failed=True).advice(aim, retry)}{then}{anew}"
+    return f" {repairs.requeue(retry_failed=True).advice('run the failed step again', retry)}{then}{anew}"
 
 
 def _starting_over(rerun: JobRepair, job: JobRecord, topmost: str | None, then: str) -> str:

@@ -1,4 +1,4 @@
-"""The exceptions by which a handler waits without a worker (docs/contract/lenient.md).
+"""The exceptions by which a handler waits without a worker (docs/contract/durable.md).
 
 They do not derive from `Exception`, so that `except Exception` does not mistake a wait for a failure.
 """

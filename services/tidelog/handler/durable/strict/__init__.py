@@ -1,6 +1,6 @@
 """Owns: the steps, waits, calls and branches of `StrictContext` (docs/contract/strict.md).
-May use: the modules of `durable`, but not `lenient`. It reads no frame and no private name of asyncio.
-Start at: `steps.py`, then `scheduler.py`. Skip `undo_guard.py`, which only edition 1 uses.
+May use: the rest of `handler`, except for its contexts. It reads no frame and no private name of asyncio.
+Start at: `steps.py`, then `scheduler.py`. Skip `old_data.py`, which reads the records of earlier releases.
 
     await ctx.step("charge", charge)
     await ctx.race("reply", approved=ctx.wait_for("ok", timeout=WEEK), late=ctx.sleep("late", DAY))
@@ -24,11 +24,11 @@ The code uses these words:
   function or of a call's child, and an *attempt* is one run of the handler.
 - A *fork* is a `gather` or a `race`. Each of its coroutines is a *branch*, and so is the handler itself.
 - The *ending* is the exception that the worker reports, whatever the handler catches. To *refuse* is to end
-  with a dead letter. A *doubt* is a likely mistake, which warns or refuses, depending on the edition.
+  with a dead letter.
 - A record is *met* once the handler has asked for its name in this attempt. It is *old* if an earlier version
   has written it, or if a requeue has dropped failures around it. Other steps, calls, undos and races are
   *required* before new work, unless they are in `removed_steps`. `caught_up_to` says how far into the old
   records a branch has come.
-- A *clean-up* is a step that begins while the handler handles an exception. `StepMark.UNDO` and `UndoGuard`
-  are about these. Elsewhere, an *undo* is a job that `ctx.on_cancel` has recorded.
+- A *clean-up* is a step that begins while the handler handles an exception. `StepMark.UNDO` is about
+  these. Elsewhere, an *undo* is a job that `ctx.on_cancel` has recorded.
 """

@@ -73,7 +73,7 @@ class StrictOperation:
 
     def check_begin(self) -> None:
         """Dead-letter the job if `advance` must not run."""
-        self.attempt.check_replayed(f"begins {self.name!r}", self.name)
+        self.attempt.check_replayed(f"begins {self.name!r}")
         if self.kind in (OperationKind.STEP, OperationKind.CALL):
             self.attempt.check_new_work(self.name)
         else:

@@ -319,8 +319,7 @@ class BranchScheduler:
         A `gather` of bare calls never lingers, since the engine wakes its job only for the last output.
         """
         waiting = {operation: branch for operation, branch in self._open.values() if not branch.lost_races}
-        names = [operation.name for operation in waiting]
-        self._attempt.check_replayed(f"waits for {names[0]!r}", *names)
+        self._attempt.check_replayed(f"waits for {next(iter(waiting)).name!r}")
         for operation in waiting:
             operation.check_wait()
         waits = [wait for operation in waiting for wait in operation.waits]
