@@ -61,14 +61,14 @@ if TYPE_CHECKING:
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext, current_job
     from tidelog.handler.definitions import JobDefinition
-    from tidelog.handler.durable.errors import CallFailed, CancelJob, InvalidStep, SignalTimeout, StepFailed
-    from tidelog.handler.durable.strict.tries import Step
-    from tidelog.handler.durable.waits import Snooze
-    from tidelog.handler.failure import GiveUp, TryAgain
+    from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
+    from tidelog.handler.durable.tries import Step
+    from tidelog.handler.failure import CancelJob, GiveUp, TryAgain
     from tidelog.handler.recurrence import daily, every, monthly, weekly
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.handler.strict_context import StrictContext
     from tidelog.handler.topics import Sink, Source
+    from tidelog.handler.waits import Snooze
     from tidelog.in_process import ProcessHealth, health, running
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
@@ -232,8 +232,8 @@ _PUBLIC_MODULES = (
     "tidelog.topics.output_record",
     "tidelog.handler.failure",
     "tidelog.handler.durable.errors",
-    "tidelog.handler.durable.waits",
-    "tidelog.handler.durable.strict.tries",
+    "tidelog.handler.waits",
+    "tidelog.handler.durable.tries",
     "tidelog.handler.strict_context",
     "tidelog.roles.worker.registry",
     "tidelog.values.typed.hints",

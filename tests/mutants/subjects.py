@@ -30,7 +30,7 @@ SUBJECTS = {
     "worker": Subject(("services/tidelog/roles/worker/**/*.py",)),
     "client": Subject(("services/tidelog/client/**/*.py",)),
     "strict": Subject(
-        ("services/tidelog/handler/durable/strict/*.py",),
+        ("services/tidelog/handler/durable/*.py",),
         ("tests/handler/durable", "tests/testing/test_retry_on.py"),
     ),
     "large-values": Subject(

@@ -117,11 +117,11 @@ class _Run(logging.Handler):
             "tidelog.roles.observer.known_jobs:_MEMORY_BYTES": setup.dirty_bytes // 4,
             "tidelog.roles.engine.replica:_SCANNED_BYTES": setup.max_bytes,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
-            "tidelog.handler.durable.strict.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
+            "tidelog.handler.durable.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
-            "tidelog.handler.durable.strict.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
-            "tidelog.handler.durable.strict.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
-            "tidelog.handler.durable.strict.room:_SPARE_PLACES": 1_000 - setup.linger,
+            "tidelog.handler.durable.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
+            "tidelog.handler.durable.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
+            "tidelog.handler.durable.room:_SPARE_PLACES": 1_000 - setup.linger,
             **{
                 f"tidelog.core.state.{name}:MIN_STALE": setup.min_stale
                 for name in ("queue", "timers", "turns")

@@ -24,13 +24,13 @@ from tidelog.core.state.queue import OrderLines
 from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import KeyBuckets
+from tidelog.handler.durable import steps as strict_steps
+from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.branches import RaceDecision
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.strict import steps as strict_steps
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.branches import RaceDecision
-from tidelog.handler.durable.strict.steps import StrictSteps
-from tidelog.handler.durable.strict.tries import StepOperation
-from tidelog.handler.durable.strict.waves import Waves
+from tidelog.handler.durable.steps import StrictSteps
+from tidelog.handler.durable.tries import StepOperation
+from tidelog.handler.durable.waves import Waves
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.copies import CopyKeeper

@@ -33,7 +33,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     from tidelog.client.building.checking import check_job_id
     from tidelog.client.sending.encoding import open_codec
     from tidelog.explain.repairs import Repairs
-    from tidelog.values.failures import redacted_step
+    from tidelog.values.old_data import redacted_step
     from tidelog_events.identity import queue_of
     from tidelog_projections.read.access import readable_notes
     from tidelog_projections.read.job_traits import job_tries

@@ -80,6 +80,15 @@ class GiveUp(Exception):
     __module__ = "tidelog"  # shown in stored errors
 
 
+class CancelJob(GiveUp):
+    """Raise this in a handler to cancel its job. The undos of `StrictContext.on_cancel` run first.
+
+    The class and the message become the job's terminal cause.
+    """
+
+    __module__ = "tidelog"
+
+
 class TryAgain(Exception):
     """Raise this in a handler to run the job again at a certain time.
 

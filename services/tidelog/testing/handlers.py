@@ -49,7 +49,7 @@ class VirtualExecutor(HandlerExecutor):
         timers: virtual time.
         patience: seconds of real time that a handler may wait for something real.
         caller: the thread of a synchronous test, which runs plain functions whenever it is free.
-        paths: set if strict handlers are replayed after every step.
+        paths: set if durable handlers are replayed after every step.
 
     Attributes:
         ended: how many attempts of jobs ended.

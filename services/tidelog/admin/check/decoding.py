@@ -17,8 +17,8 @@ from pydantic_core.core_schema import ErrorType
 from tidelog.admin.check.shapes import HIDDEN_KEY, MAX_ITEMS, holds_for_shape
 from tidelog.admin.check.step_types import StepCall, masked_names, step_calls
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.durable.strict.old_data import OldFailures, UnknownBranch, has_old_failures
-from tidelog.handler.durable.strict.versions import NEEDS_CONTEXT, Past, version_conflict
+from tidelog.handler.durable.old_data import OldFailures, UnknownBranch, has_old_failures
+from tidelog.handler.durable.versions import NEEDS_CONTEXT, Past, version_conflict
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.topics.source_record import StoredRecord
 from tidelog.values.typed.hints import UnfitValue
@@ -45,7 +45,7 @@ class Misfit(NamedTuple):
     is_certain: bool = True
 
 
-UNKNOWN_PATH: Final = Misfit("Whether a strict handler still meets its recorded steps", is_certain=False)
+UNKNOWN_PATH: Final = Misfit("Whether a durable handler still meets its recorded steps", is_certain=False)
 
 
 class Decoder:
@@ -108,7 +108,7 @@ class Decoder:
         return None
 
     def check_path(self, steps: Sequence[StepValue], *, has_middleware: bool) -> Misfit | None:
-        """Why a strict handler would not replay these steps. Middleware may have steps of its own."""
+        """Why a durable handler would not replay these steps. Middleware may have steps of its own."""
         version = self._definition.version
         if (conflict := version_conflict(steps, version)) is not None:
             return Misfit(conflict)

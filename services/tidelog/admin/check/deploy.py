@@ -14,8 +14,8 @@ from tidelog.admin.check.decoding import Misfit
 from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally, DeployCheck
 from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.admin.check.shapes import JobShape, Shapes, example_of
-from tidelog.handler.durable.strict.undo import RecordedUndo
-from tidelog.handler.durable.strict.versions import has_own_records
+from tidelog.handler.durable.undo import RecordedUndo
+from tidelog.handler.durable.versions import has_own_records
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
@@ -57,7 +57,7 @@ class CheckTarget:
         seconds: when to stop with an incomplete result.
         save: is called with the shapes of the jobs.
         quotes_keys: whether a finding may name a key of a payload that the handler does not have.
-        replay: replays a job of a strict handler. Without it, no handler runs.
+        replay: replays a job of a durable handler. Without it, no handler runs.
     """
 
     log: Log

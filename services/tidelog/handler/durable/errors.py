@@ -13,15 +13,6 @@ class InvalidStep(GiveUp):
     __module__ = "tidelog"
 
 
-class CancelJob(GiveUp):
-    """Raise this in a handler to cancel its job. The undos of `StrictContext.on_cancel` run first.
-
-    The class and the message become the job's terminal cause.
-    """
-
-    __module__ = "tidelog"
-
-
 class StepChanged(TidelogError):
     """What a job has recorded does not fit the handler. The job is returned, even if this is caught."""
 
@@ -41,7 +32,7 @@ class SignalTimeout(TidelogError):
 
 
 class StepFailed(GiveUp):
-    """A step of a strict handler has failed its last try. Unless this is caught, the job is dead-lettered.
+    """A step of a durable handler has failed its last try. Unless this is caught, the job is dead-lettered.
 
     The failure is recorded, so every later attempt gets an equal exception.
 
@@ -91,7 +82,7 @@ class CallFailed(GiveUp):
         state: DeadLettered, Quarantined or Cancelled. None if the child could not be created, for example
             because its `unique_key` is taken.
         cause: the first 500 bytes of its terminal cause, or why it was not created.
-        timed_out: whether the `timeout` of a strict handler's call had run out before the child ended.
+        timed_out: whether the `timeout` of a durable handler's call had run out before the child ended.
     """
 
     __module__ = "tidelog"

@@ -24,7 +24,7 @@ from tidelog.monitor.security.access import Scope
 from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_read, may_view, quotes_child
 from tidelog.util.clock import wall_clock
 from tidelog.values.envelope import DataKeyErased, Envelope
-from tidelog.values.failures import redacted_step
+from tidelog.values.old_data import redacted_step
 from tidelog.values.reference import Reference
 from tidelog_events.identity import queue_of
 from tidelog_events.states import REQUEUEABLE_STATES

@@ -11,9 +11,9 @@ from contextlib import suppress
 from typing import Final, assert_never
 
 from tidelog.handler.attempt_log import AttemptLog
-from tidelog.handler.durable.waits import Waiting
 from tidelog.handler.failure import FailureText
 from tidelog.handler.tracebacks import attach_error
+from tidelog.handler.waits import Waiting
 from tidelog.retry import BY_POLICY, NextDue, is_last
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact

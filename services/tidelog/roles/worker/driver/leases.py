@@ -75,7 +75,7 @@ class HeldLease:
         read_progress: returns the progress to send. None if there is nothing new.
         read_cursor: returns the cursor. None if the attempt has saved none. Every heartbeat carries it, since
             the previous one may be lost.
-        read_notes: returns what a strict handler has begun since its last record.
+        read_notes: returns what a durable handler has begun since its last record.
         has_news: whether progress or cursor have changed since the last heartbeat.
         began: has what the report needs if the handler hangs.
     """

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from tidelog.client.building import ids
 from tidelog.encryption import DataKeyErased, DataKeyMissing, KeyStoreUnavailable
 from tidelog.handler.context import JobContext
-from tidelog.handler.durable.errors import CancelJob, InvalidStep, StepChanged
-from tidelog.handler.durable.strict.steps import StrictSteps
-from tidelog.handler.durable.waits import wait_in
-from tidelog.handler.failure import FailureText, failure_text, verdict_on
+from tidelog.handler.durable.errors import InvalidStep, StepChanged
+from tidelog.handler.durable.steps import StrictSteps
+from tidelog.handler.failure import CancelJob, FailureText, failure_text, verdict_on
 from tidelog.handler.signature import OutputNotJson
+from tidelog.handler.waits import wait_in
 from tidelog.retry import BY_POLICY, NextDue, Retry, is_last
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver_port import StopReason

@@ -81,7 +81,7 @@ class HandlerExecutor:
         return wall_clock()
 
     def on_path(self, grant: Grant) -> OnPath | None:  # noqa: ARG002  the harness needs it
-        """Compares the path of a strict handler with that of earlier attempts. Only a harness does."""
+        """Compares the path of a durable handler with that of earlier attempts. Only a harness does."""
         return None
 
     def raised(self, grant: Grant, error: BaseException) -> None:

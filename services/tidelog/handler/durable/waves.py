@@ -16,10 +16,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from tidelog.handler.durable.notes import Notes
+from tidelog.handler.durable.room import Room
 from tidelog.handler.durable.step_port import StepHost, UnsentStep
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.strict.notes import Notes
-from tidelog.handler.durable.strict.room import Room
 from tidelog_events.bounds import MAX_STEP_BYTES
 from tidelog_events.replies import StepReply
 

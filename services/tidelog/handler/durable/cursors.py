@@ -1,4 +1,4 @@
-"""The cursors of a strict job: that of the job, and those of steps with `own_cursor`.
+"""The cursors of a durable job: that of the job, and those of steps with `own_cursor`.
 
 The engine stores one value. While a step has a cursor, that value is an object whose only key is
 `tidelog.cursors`. It has the cursors by the names of their steps, and that of the job under the empty name.
@@ -10,7 +10,7 @@ import threading
 from functools import partial
 from typing import Final, cast
 
-from tidelog.handler.durable.cursor import Cursor
+from tidelog.handler.cursor import Cursor
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog.handler.readers import ReadCursor

@@ -1,4 +1,4 @@
-"""The tree of a strict handler: a branch awaits an operation, or a fork that has further branches."""
+"""The tree of a durable handler: a branch awaits an operation, or a fork that has further branches."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any, TypeAlias
 
 from typing_extensions import TypedDict
 
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.calls import AskedCall
-from tidelog.handler.durable.strict.operations import StrictOperation
-from tidelog.handler.durable.strict.repair import MetFailure
-from tidelog.handler.durable.strict.versions import AFTER_UNDO
+from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.calls import AskedCall
+from tidelog.handler.durable.operations import StrictOperation
+from tidelog.handler.durable.repair import MetFailure
+from tidelog.handler.durable.versions import AFTER_UNDO
 from tidelog.values.typed.hints import value_type
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.step_notes import MAX_NOTE_CHARS, OperationKind

@@ -14,11 +14,11 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.errors import StepFailed
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
-from tidelog.handler.durable.waits import Waiting, wait_in
+from tidelog.handler.durable.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
 from tidelog.handler.failure import DueTime, failure_text, verdict_on
+from tidelog.handler.waits import Waiting, wait_in
 from tidelog.retry import BY_POLICY, Retry, check_retry, is_last
 from tidelog.values.typed.hints import return_type
 from tidelog_events.instants import MAX_SECONDS, Instant

@@ -15,21 +15,21 @@ from weakref import WeakKeyDictionary
 from msgspec import UNSET
 
 from tidelog.client.building.newjob import CallOptions
+from tidelog.handler.cursor import Cursor
 from tidelog.handler.django_connections import connections_in_atomic
-from tidelog.handler.durable.cursor import Cursor
+from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.branches import AnyCoroutine, Fork, RaceDecision
+from tidelog.handler.durable.calls import AskedCall, CallOperation
+from tidelog.handler.durable.cursors import OF_JOB
 from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
+from tidelog.handler.durable.operations import StrictOperation, WaitOperation
+from tidelog.handler.durable.repair import MetFailures
+from tidelog.handler.durable.scheduler import BranchScheduler
 from tidelog.handler.durable.step_port import StepHost
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.branches import AnyCoroutine, Fork, RaceDecision
-from tidelog.handler.durable.strict.calls import AskedCall, CallOperation
-from tidelog.handler.durable.strict.cursors import OF_JOB
-from tidelog.handler.durable.strict.operations import StrictOperation, WaitOperation
-from tidelog.handler.durable.strict.repair import MetFailures
-from tidelog.handler.durable.strict.scheduler import BranchScheduler
-from tidelog.handler.durable.strict.tries import BoundCall, Step, StepOperation, running_step, waiting_for
-from tidelog.handler.durable.strict.unawaited import Unawaited
-from tidelog.handler.durable.strict.undo import UndoOperation, undo_next
-from tidelog.handler.durable.waits import Snooze, Waiting
+from tidelog.handler.durable.tries import BoundCall, Step, StepOperation, running_step, waiting_for
+from tidelog.handler.durable.unawaited import Unawaited
+from tidelog.handler.durable.undo import UndoOperation, undo_next
+from tidelog.handler.waits import Snooze, Waiting
 from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepMark
 
@@ -37,7 +37,7 @@ OperationT = TypeVar("OperationT", bound=StrictOperation | Fork)
 
 
 class StrictSteps:
-    """The `StepModel` of an attempt of a strict handler."""
+    """The `StepModel` of an attempt of a durable handler."""
 
     def __init__(self, grant: Grant, host: StepHost, version: int) -> None:
         self._host = host

@@ -1,4 +1,4 @@
-"""Keeps the records of a strict job within their bounds, however often its steps fail or snooze.
+"""Keeps the records of a durable job within their bounds, however often its steps fail or snooze.
 
 A failed try is *superseded* by the next record of its step, and a pause is superseded once it is over. No
 replay needs such records. They stay for operators until the job is short of room, and are then dropped. So a

@@ -1,4 +1,4 @@
-"""What a requeue should do about the failures that have ended a strict handler.
+"""What a requeue should do about the failures that have ended a durable handler.
 
 A step may run again only if the handler has done nothing because of its failure. Otherwise a saga could
 succeed after it has undone its work.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tidelog.handler.durable.strict.operations import StrictOperation
-from tidelog.handler.durable.strict.tries import StepOperation
+from tidelog.handler.durable.operations import StrictOperation
+from tidelog.handler.durable.tries import StepOperation
 from tidelog_events.commands import Failure
 
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import CallOptions, NewJob
 from tidelog.client.invalid import NeedsEncryption, shown
-from tidelog.handler.durable.errors import CancelJob
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.calls import CallTries
-from tidelog.handler.durable.strict.operations import StrictOperation
-from tidelog.handler.durable.waits import Waiting
+from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.calls import CallTries
+from tidelog.handler.durable.operations import StrictOperation
+from tidelog.handler.failure import CancelJob
+from tidelog.handler.waits import Waiting
 from tidelog_events.bounds import MAX_CALL_DEPTH
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import LAST_INSTANT

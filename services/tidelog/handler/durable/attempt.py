@@ -1,4 +1,4 @@
-"""The state of one attempt of a strict handler."""
+"""The state of one attempt of a durable handler."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import NoReturn
 from weakref import proxy
 
 from tidelog.client.invalid import shown
-from tidelog.handler.durable.errors import CancelJob, InvalidStep
+from tidelog.handler.durable.cursors import Cursors
+from tidelog.handler.durable.errors import InvalidStep
+from tidelog.handler.durable.notes import Notes
+from tidelog.handler.durable.old_data import OldFailures, has_old_failures, skipped_pause
+from tidelog.handler.durable.room import Room
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.strict.cursors import Cursors
-from tidelog.handler.durable.strict.notes import Notes
-from tidelog.handler.durable.strict.old_data import OldFailures, has_old_failures, skipped_pause
-from tidelog.handler.durable.strict.room import Room
-from tidelog.handler.durable.strict.versions import REMEDY, Past
-from tidelog.handler.durable.strict.waves import Waves
-from tidelog.handler.durable.waits import Snooze, Waiting
-from tidelog.handler.failure import verdict_on
+from tidelog.handler.durable.versions import REMEDY, Past
+from tidelog.handler.durable.waves import Waves
+from tidelog.handler.failure import CancelJob, verdict_on
+from tidelog.handler.waits import Snooze, Waiting
 from tidelog_events.fields import InvalidValue
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant

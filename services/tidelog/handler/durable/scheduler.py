@@ -1,4 +1,4 @@
-"""Runs the branches of a strict handler in the same order in every attempt.
+"""Runs the branches of a durable handler in the same order in every attempt.
 
 Branches are not tasks. The scheduler resumes their coroutines itself, within the handler's task, and each
 runs until it awaits the context. Only the functions of steps and the records run in tasks. The next
@@ -25,13 +25,14 @@ from math import inf
 from types import coroutine
 from typing import Final, NoReturn
 
-from tidelog.handler.durable.errors import CancelJob, InvalidStep
-from tidelog.handler.durable.strict.attempt import StrictAttempt
-from tidelog.handler.durable.strict.branches import Branch, Fork, RaceDecision
-from tidelog.handler.durable.strict.calls import CallOperation, wait_with_next_calls
-from tidelog.handler.durable.strict.operations import StrictOperation
-from tidelog.handler.durable.strict.tries import StepOperation, waiting_for
-from tidelog.handler.durable.waits import Snooze, Waiting
+from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.branches import Branch, Fork, RaceDecision
+from tidelog.handler.durable.calls import CallOperation, wait_with_next_calls
+from tidelog.handler.durable.errors import InvalidStep
+from tidelog.handler.durable.operations import StrictOperation
+from tidelog.handler.durable.tries import StepOperation, waiting_for
+from tidelog.handler.failure import CancelJob
+from tidelog.handler.waits import Snooze, Waiting
 from tidelog_events.instants import SECOND
 from tidelog_events.steps import NamedWait, WaitKind, snooze_name
 

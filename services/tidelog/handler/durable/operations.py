@@ -6,7 +6,7 @@ from abc import abstractmethod
 from contextvars import copy_context
 from typing import Any, Final
 
-from tidelog.handler.durable.strict.attempt import StrictAttempt
+from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.values.typed.hints import value_type
 from tidelog_events.instants import Instant
 from tidelog_events.step_notes import OperationKind

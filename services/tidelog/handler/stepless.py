@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import NoReturn
 
-from tidelog.handler.durable.cursor import Cursor
+from tidelog.handler.cursor import Cursor
 from tidelog.handler.durable.step_port import StepHost
 from tidelog_events.bounds import MAX_CURSOR_BYTES
 from tidelog_events.jsontext import NULL

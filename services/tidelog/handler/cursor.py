@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from tidelog.handler.atomic import AtCommit
 from tidelog.handler.django_connections import connections_in_atomic
-from tidelog.handler.durable.atomic import AtCommit
 from tidelog.handler.readers import ReadCursor
 from tidelog.values.typed.hints import PlainJson, UnfitValue
 from tidelog_events.jsontext import JsonBytes
