@@ -37,11 +37,9 @@ from packaging.version import Version
 from prometheus_client import Counter, Gauge, Histogram
 from prometheus_client.metrics import MetricWrapperBase
 from pydantic import BaseModel, SecretBytes, SecretStr, TypeAdapter, model_serializer
-from tests.providers.certificates import issue, make_certificate
 
 from tidelog.handler.hints import required_secret
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, has_ready_callbacks
-from tidelog_postgres.tls_errors import explain_tls
 from tidelog_projections.projection import Projection
 
 ROOT = Path(__file__).parents[1]
@@ -95,12 +93,6 @@ async def test_a_sleep_of_asyncio_can_be_told_from_a_timeout(monkeypatch):
         await asyncio.sleep(0)
         assert attempt.is_waiting
         sleep.cancel()
-
-
-@covers("_ssl", "_test_decode_cert")
-def test_ssl_reads_the_expiry_of_a_certificate_file(tmp_path):
-    expired = issue(make_certificate(tmp_path), tmp_path / "client", is_expired=True)
-    assert "expired on" in explain_tls(ConnectionResetError(), str(expired.file))
 
 
 @covers("_handle_existing_loggers")
@@ -224,6 +216,7 @@ def test_dotenv_parses_without_resolving():
     assert text.resolve({}) == "a"
     assert isinstance(variable, Variable)
     assert (variable.name, variable.default) == ("B", "c")
+    assert [variable.resolve(known) for known in ({}, {"B": "b"}, {"B": ""})] == ["c", "b", ""]
 
 
 @covers("MetricWrapperBase")

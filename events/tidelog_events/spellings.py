@@ -5,15 +5,12 @@ Commands and events have one strict form (`instants`, `cronfields`). These funct
 
 from __future__ import annotations
 
-import codecs
 import re
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import timedelta
-from itertools import chain
+from datetime import UTC, date, datetime, time, timedelta
 from typing import Final, overload
 
-from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_seconds, parse_instant
+from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds
 from tidelog_events.states import JobState
 
 _UNITS: Final = {
@@ -29,10 +26,7 @@ _UNITS: Final = {
     for name in names.split()
 }
 _PART: Final = re.compile(r"((?<!\d)\d++(?:\.\d++)?|\.\d++)\s*+([a-z]+)\s*", re.ASCII)
-_TIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d)(?:(?:T|\s+)(\d?\d):(\d\d)(:\d\d(?:\.\d+)?)?\s*(?:(Z|UTC)|([+-]\d\d)(?::?(\d\d))?)?)?",
-    re.ASCII | re.IGNORECASE,
-)
+_NOT_A_TIME: Final = "not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31"
 _STATES: Final = {state.lower(): state for state in JobState} | {
     "canceled": JobState.CANCELLED,
     "running": JobState.LEASED,  # these two are the words of the dashboard
@@ -47,7 +41,13 @@ _CRON_NAMES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_UTF_16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
+
+class NotUtf8(ValueError):
+    """A file has another encoding. The message continues the words "The file is"."""
+
+    def __init__(self) -> None:
+        super().__init__("not UTF-8. Save it as UTF-8")
 
 
 @overload
@@ -78,21 +78,25 @@ def parse_duration(text: str) -> float:
 
 
 def parse_time(text: str) -> Instant:
-    """Parse RFC 3339, also with a blank for the `T` and without seconds. A date alone begins at 00:00 UTC.
+    """Parse a time in ISO 8601. A date alone begins at 00:00 UTC.
 
     Raises:
         NotAnInstant: it is no time, or a time of day without an offset.
     """
-    found = _TIME.fullmatch(text.strip())
-    if found is None:
-        raise NotAnInstant("not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31")
-    day, hour, minute, second, utc, offset_hours, offset_minutes = found.groups()
-    if hour is None:
-        return parse_instant(f"{day}T00:00:00Z")
-    if not (utc or offset_hours):
-        raise NotAnInstant("a time without an offset. Add Z for UTC, or an offset such as +01:00")
-    offset = "Z" if utc else f"{offset_hours}:{offset_minutes or '00'}"
-    return parse_instant(f"{day}T{hour:0>2}:{minute}{second or ':00'}{offset}")
+    text = text.strip().upper()
+    if text.isdecimal():  # Python would read some Unix times as dates
+        raise NotAnInstant(_NOT_A_TIME)
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        raise NotAnInstant(_NOT_A_TIME) from None
+    if moment.tzinfo is not None:
+        return from_datetime(moment)
+    try:
+        day = date.fromisoformat(text)
+    except ValueError:
+        raise NotAnInstant("a time without an offset. Add Z for UTC, or an offset such as +01:00") from None
+    return from_datetime(datetime.combine(day, time.min, UTC))
 
 
 def parse_time_or_duration(text: str, now: Instant, *, ago: bool = False) -> Instant:
@@ -129,14 +133,10 @@ def expand_cron(expression: str) -> str:
 
 
 def decode_text(content: bytes) -> str:
-    """The text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises `UnicodeDecodeError`."""
-    return content.decode("utf-16" if content.startswith(_UTF_16_MARKS) else "utf-8-sig")
-
-
-def utf8_lines(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Like `decode_text`, for a file that is read line by line. The lines stay bytes, in UTF-8."""
-    rest = iter(lines)
-    first = next(rest, b"")
-    if first.startswith(_UTF_16_MARKS):
-        return iter(decode_text(b"".join([first, *rest])).encode().split(b"\n"))
-    return (line.removeprefix(codecs.BOM_UTF8) for line in chain([first], rest))
+    """The text of a file in UTF-8, with or without a byte order mark. Raises `NotUtf8`."""
+    if b"\0" in content:  # UTF-16 without a mark can be valid UTF-8
+        raise NotUtf8
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise NotUtf8 from None

@@ -1,4 +1,4 @@
-"""Parses the address of a Postgres database: a URL as psql and SQLAlchemy accept it, or `host=… dbname=…`.
+"""Parses the address of a Postgres database: a URL as for psql or SQLAlchemy, or `host=… dbname=…`.
 
 No message has any part of a password. In an address that does not parse, any word could be one, so errors
 quote nothing but the names of known options.
@@ -7,22 +7,23 @@ quote nothing but the names of known options.
 from __future__ import annotations
 
 import asyncio
+import configparser
 import os
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from io import StringIO
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus, urlencode
 
+from tidelog_events.spellings import NotUtf8, decode_text
 from tidelog_postgres.errors import InvalidAddress
 
 _URL: Final = re.compile(r"(postgres(?:ql)?)(?:\+\w+)?://(.*)", re.DOTALL | re.IGNORECASE)
 _AUTHORITY: Final = re.compile(r"[^/?]*")
 _HOST: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(.*))?", re.DOTALL)
 _KEYWORD: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)(?:[^\s\\]|\\.)*|$))\s*")
-# Releases up to 0.3.0 read service files as INI files, so blanks around `=`, a colon and `[DEFAULT]` work.
-_SERVICE_OPTION: Final = re.compile(r"(\w+)\s*[=:]\s*(.*)")
 _STRAY_PASSWORD: Final = re.compile(r"(?:password|passwd|pwd)\s*[=:]", re.IGNORECASE)
 _ENCODE: Final = "In a user name or password, write / as %2F, ? as %3F, @ as %40, & as %26 and % as %25"
 _FORMS: Final = "postgresql://user:password@host:5432/database or host=… dbname=…"
@@ -124,7 +125,7 @@ class PostgresAddress:
         if "\0" in unquote(text):
             raise InvalidAddress("it has a NUL character")
         url = _URL.fullmatch(text)
-        pairs, is_ambiguous = _read_url(url[2]) if url else (list(_read_keywords(text)), False)
+        pairs = _read_url(url[2]) if url else list(_read_keywords(text))
         given = _merge([*defaults, *pairs])
         if any(_STRAY_PASSWORD.search(given.get(name, "")) for name in _SHOWN | {"options"}):
             raise InvalidAddress(f"its password is in the wrong place. Write {_FORMS}")
@@ -134,13 +135,12 @@ class PostgresAddress:
         settings = {name: value for name, value in given.items() if name not in _KNOWN}
         settings |= {name: options.pop(name) for name in ("options", "application_name") if name in options}
         hosts = _pair_hosts(options)
-        shown = _show(url[1].lower() if url else "postgresql", hosts, options)
         return cls(
-            "(an address with an unescaped @)" if is_ambiguous else shown,
+            _show(url[1].lower() if url else "postgresql", hosts, options),
             hosts,
             options,
             settings,
-            is_ambiguous or not _KNOWN.issuperset(after_secret),
+            not _KNOWN.issuperset(after_secret),
             text,
             {"host", "hostaddr"} <= given.keys(),
         )
@@ -190,31 +190,20 @@ async def provided(address: str) -> str:
     return address if provider is None else await asyncio.to_thread(provider)
 
 
-def _read_url(rest: str) -> tuple[list[tuple[str, str]], bool]:
-    """The options in a URL after its scheme, and whether they are ambiguous.
+def _read_url(rest: str) -> list[tuple[str, str]]:
+    """The options in a URL after its scheme. Raises `InvalidAddress`.
 
-    Generated passwords often have `/`, `?` or `@`, and SQLAlchemy and psql accept some of these unescaped.
+    A password with an unescaped `/` or `?` would be read as a port, a database or an option. So after a
+    colon, an `@` may follow the host only in the value of a known option.
     """
     authority = rest[: _AUTHORITY.match(rest).end()]  # type: ignore[union-attr]  # it matches any text
-    credentials = authority.rpartition("@")[0]
-    before_last_at, _, after_last_at = rest.rpartition("@")
-    if before_last_at == credentials or ":" not in before_last_at:
-        return list(_split_url(credentials, rest[len(credentials) :].removeprefix("@"))), False
-    # There is an @ after the host. Either it is in a value, or the password reaches up to it.
-    if authority.endswith(":") and rest.count("@") == 1:  # it begins with / or ?
-        return list(_split_url(before_last_at, after_last_at)), False
-    try:
-        pairs = list(_split_url(credentials, rest[len(credentials) :].removeprefix("@")))
-    except InvalidAddress:
-        if rest.count("@") > 1:
-            raise InvalidAddress(f"it is not clear where its password ends. {_ENCODE}") from None
-        return list(_split_url(before_last_at, after_last_at)), False
     path, _, query = rest[len(authority) :].partition("?")
-    if "@" not in path and all(pair.partition("=")[0] in _KNOWN for pair in query.split("&") if "@" in pair):
-        return pairs, False
-    if "/" in after_last_at.partition("?")[0]:
+    options_with_at = {pair.partition("=")[0] for pair in query.split("&") if "@" in pair}
+    may_be_password = ":" in rest.rpartition("@")[0] and "@" in path + query
+    if may_be_password and ("@" in path or authority.endswith(":") or not options_with_at <= _KNOWN):
         raise InvalidAddress(f"it is not clear where its password ends. {_ENCODE}")
-    return pairs, True
+    credentials = authority.rpartition("@")[0]
+    return list(_split_url(credentials, rest[len(credentials) :].removeprefix("@")))
 
 
 def _split_url(credentials: str, rest: str) -> Iterator[tuple[str, str]]:
@@ -358,33 +347,40 @@ def _read_service(name: str, known: Container[str], label: str) -> tuple[dict[st
         label: what messages call it.
     """
     named, system = os.environ.get("PGSERVICEFILE"), os.environ.get("PGSYSCONFDIR")
-    files = [named or os.path.expanduser("~/.pg_service.conf")]  # noqa: PTH111  never raises
+    files = [named or os.path.expanduser("~/.pg_service.conf")]
     files += [f"{system}/pg_service.conf"] if system else []
     for file in files:
         try:
-            text = Path(file).read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
+            services = _parse_services(file)
+        except OSError as error:
             if isinstance(error, FileNotFoundError) and file != named:
                 continue
-            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
-            raise InvalidAddress(f"the service file {file} cannot be read ({reason})") from None
-        if (options := _section(text, name, known, file)) is not None:
-            return (_section(text, "DEFAULT", known, file) or {}) | options, file
+            raise InvalidAddress(f"the service file {file} cannot be read ({error.strerror})") from None
+        if services.has_section(name):
+            options = dict(services[name])
+            if any(option not in known or value is None for option, value in options.items()):
+                raise InvalidAddress(
+                    f"{label} in {file} has a line that is not name=value with an option of a service"
+                )
+            return options, file
     advice = "" if system else ". For the system's pg_service.conf, set PGSYSCONFDIR to its folder"
     raise InvalidAddress(f"{label} is not defined in {' or '.join(files)}{advice}")
 
 
-def _section(text: str, name: str, known: Container[str], file: str) -> dict[str, str] | None:
-    """Read a section of the file. As in libpq, the first section and the first value of a name count."""
-    options: dict[str, str] | None = None
-    for number, line in enumerate(map(str.strip, text.split("\n")), 1):
-        if options is None:
-            options = {} if line.startswith(f"[{name}]") else None
-        elif line.startswith("["):
-            break
-        elif line and not line.startswith(("#", ";")):
-            found = _SERVICE_OPTION.fullmatch(line)
-            if found is None or found[1].lower() not in known or "\0" in line:
-                raise InvalidAddress(f"line {number} of {file} is not name=value with an option of a service")
-            options.setdefault(found[1].lower(), found[2])
-    return options
+def _parse_services(file: str) -> configparser.RawConfigParser:
+    """Raises `OSError` or `InvalidAddress`. The errors of configparser would quote a line."""
+    services = configparser.RawConfigParser(allow_no_value=True)
+    try:
+        lines = StringIO(decode_text(Path(file).read_bytes()), newline=None)
+        services.read_file(map(str.strip, lines))  # for libpq, an indented line continues nothing
+    except NotUtf8 as error:
+        raise InvalidAddress(f"the service file {file} is {error}") from None
+    except (configparser.DuplicateSectionError, configparser.DuplicateOptionError) as error:
+        raise InvalidAddress(
+            f"line {error.lineno} of {file} repeats a service or an option. Remove that repetition"
+        ) from None
+    except configparser.ParsingError:
+        raise InvalidAddress(
+            f"{file} has a line that is not name=value below the [name] of a service"
+        ) from None
+    return services

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ssl
-import time
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
 _EXPIRED: Final = 10
@@ -36,9 +37,10 @@ def explain_tls(error: BaseException, certificate_file: str | None) -> str | Non
 
 
 def _expired_at(file: str) -> str | None:
+    from cryptography import x509  # its import is slow, and only a failed connection needs it
+
     try:
-        # The standard library has no public function that reads a certificate file.
-        expiry: str = ssl._ssl._test_decode_cert(file)["notAfter"]  # type: ignore[attr-defined]  # noqa: SLF001
-    except (OSError, AttributeError):
+        expiry = x509.load_pem_x509_certificate(Path(file).read_bytes()).not_valid_after_utc
+    except (OSError, ValueError):
         return None
-    return expiry if ssl.cert_time_to_seconds(expiry) < time.time() else None
+    return f"{expiry:%Y-%m-%dT%H:%M:%SZ}" if expiry < datetime.now(UTC) else None

@@ -24,7 +24,7 @@ def test_durations_times_and_states(running):
     assert job["retry"]["delays"] == [30, 300]
     running.enqueue("greet", "typed/late", None, "--due", "2127-01-31 09:00+01:00")
     assert running.job("typed/late")["due_time"] == "2127-01-31T08:00:00Z"
-    running.enqueue("greet", "typed/old", None, "--due", f"{before - timedelta(hours=2):%Y-%m-%d %H:%M UTC}")
+    running.enqueue("greet", "typed/old", None, "--due", f"{before - timedelta(hours=2):%Y-%m-%d %H:%MZ}")
 
     assert listed("--since", "1h") == ["typed/late", "typed/soon"]
     assert listed("--since", "1w", "--until", "90m") == ["typed/old"]
@@ -38,8 +38,14 @@ def test_a_payload_from_a_file_or_standard_input(running, tmp_path):
     (tmp_path / "a b.json").write_bytes(text.encode("utf-8-sig"))
     for source in (f"@{tmp_path}/a b.json", "-"):
         arguments = ["enqueue", "greet", "--queue", "greetings", "--payload", source]
-        done = CliRunner().invoke(app, arguments, env=dict(running.variables), input=text.encode("utf-16"))
+        done = CliRunner().invoke(app, arguments, env=dict(running.variables), input=text.encode())
         assert running.job(done.stdout.strip())["payload"] == {"name": "Zoë"}
+
+
+def test_a_payload_in_utf_16_is_refused(tmp_path):
+    result = Installation.at(tmp_path).run("enqueue", "a", "--payload", "-", typed="{}".encode("utf-16"))
+    assert result.exit_code == 2
+    assert "--payload - is not UTF-8. Save it as UTF-8" in result.output
 
 
 @pytest.mark.parametrize(

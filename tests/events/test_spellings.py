@@ -1,7 +1,5 @@
 """Durations, times, states and text files, as people write them."""
 
-import codecs
-
 import pytest
 
 from tidelog.core.replay import BadInput, Replay
@@ -40,8 +38,7 @@ def test_a_duration_is_never_guessed(text):
         "2027-01-31t08:00:00.25z": "2027-01-31T08:00:00.250000Z",
         "2027-01-31 09:00+01:00": "2027-01-31T08:00:00Z",
         "2027-01-31 09:00:00+01": "2027-01-31T08:00:00Z",
-        "2027-01-31 9:00:00 -0530": "2027-01-31T14:30:00Z",
-        "2027-01-31 08:00 UTC": "2027-01-31T08:00:00Z",
+        "2027-01-31 09:00:00 -0530": "2027-01-31T14:30:00Z",
         "2027-01-31": "2027-01-31T00:00:00Z",
     }.items(),
 )
@@ -54,8 +51,12 @@ def test_times(text, meant):
     {
         "2027-01-31 09:00": "without an offset. Add Z",
         "01/02/2027": "not a time such as",
-        "2027-02-30": "not a valid time",
-        "2027-01-31 24:00Z": "RFC 3339",
+        "2027-02-30": "not a time such as",
+        "2027-01-31 25:00Z": "not a time such as",
+        "2027-01-31 08:00 CET": "not a time such as",
+        "2027-01-31+01:00": "without an offset",
+        "1801011200": "not a time such as",
+        "0001-01-01 00:00+01:00": "outside the years",
     }.items(),
 )
 def test_a_time_is_never_guessed(text, message):
@@ -72,17 +73,17 @@ def test_states():
         parse_state("dead")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_replay_reads_a_script_as_windows_saves_it(encoding):
+def test_replay_reads_a_script_as_windows_saves_it():
     script = (
         '{"at": "%s", "command": {"type": "enqueue", "wire_name": "Ċé", "job_id": "q/a", "queue": "q"}}\r\n'
     )
     plain = list(Replay().run([(script % "2027-01-31T08:00:00Z").encode()]))
-    saved = (script % "2027-01-31 09:00+01:00").encode(encoding).splitlines(keepends=True)
+    saved = (script % "2027-01-31 09:00+01:00").encode("utf-8-sig").splitlines(keepends=True)
     assert b'"enqueued"' in plain[0]
     assert list(Replay().run(saved)) == plain
 
 
-def test_replay_names_a_broken_encoding():
-    with pytest.raises(BadInput, match="not valid text"):
-        list(Replay().run([codecs.BOM_UTF16_LE + b"{"]))
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_replay_refuses_utf_16(encoding):
+    with pytest.raises(BadInput, match=r"line 1: the script is not UTF-8\. Save it as UTF-8"):
+        list(Replay().run('{"at": 0}\n'.encode(encoding).splitlines(keepends=True)))

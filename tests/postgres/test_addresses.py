@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
+import traceback
 from contextlib import asynccontextmanager
 from urllib.parse import quote, urlsplit
 from uuid import uuid4
@@ -41,12 +43,11 @@ def as_libpq(address):
         "postgresql://",
         "postgres://ann:p%40ss@db:5433/my%20shop?sslmode=require&connect_timeout=10&keepalives_idle=30",
         "postgresql://ann:a#b[c]@db/shop",
-        "postgresql://ann:a?b@db/shop",
         "postgresql://a:5432,[::1]:5433/shop?target_session_attrs=read-write",
         "postgresql://%2Frun%2Fpostgresql/shop",
         "postgresql://ignored/shop?host=/run/postgresql&port=5433&user=ann@corp&password=a@b",
         "postgresql://ann:pw@db/shop?options=-c%20search_path%3Dx&application_name=a@b",
-        "postgresql://ann:pw@db/my@shop",
+        "postgresql://ann:pw@db/my%40shop",
         "host=db port = 5433 dbname='my shop' password='it\\'s a \\\\' sslmode=''",
         "host=a,b port=1,2 user=ann\\ b channel_binding=prefer",
     ],
@@ -55,13 +56,20 @@ def test_an_address_means_what_it_means_to_libpq(address):
     assert as_libpq(address) == {name: value for name, value in conninfo_to_dict(address).items() if value}
 
 
-@pytest.mark.parametrize("password", ["Zx9/Qw7kk", "a?b=c", "a#b", "/a/b+c==", "a:b", "a b"])
+@pytest.mark.parametrize("password", ["a#b", "ab+c==", "a:b", "a b"])
 def test_a_password_means_what_it_means_to_sqlalchemy(password):
     address = f"postgresql+asyncpg://ann:{password}@db:5433/shop?ssl=require&prepared_statement_cache_size=0"
     assert make_url(address).password == password
     expected = {"host": "db", "port": "5433", "user": "ann", "dbname": "shop", "sslmode": "require"}
     assert as_libpq(address) == expected | {"password": password}
     assert shown(address) == "postgresql://ann@db:5433/shop?sslmode=require"
+
+
+@pytest.mark.parametrize("password", ["Zx9/Qw7kk", "12/x", "a?b=c", "?user=a", "/a/b+c==", "a@b/c"])
+def test_the_end_of_a_password_is_never_guessed(password):
+    with pytest.raises(InvalidAddress, match=r"where its password ends.*write / as %2F"):
+        PostgresAddress.parse(f"postgresql://ann:{password}@db/shop")
+    assert as_libpq(f"postgresql://ann:{quote(password, safe='')}@db/shop")["password"] == password
 
 
 @pytest.mark.parametrize(
@@ -167,7 +175,7 @@ async def test_a_service_leads_where_it_leads_libpq(services, tmp_path, monkeypa
     ):
         path.write_text(
             f"# {name}\n[other]\nnonsense\n\n  [shop]\n{lines}  application_name={name} 5%\n"
-            f"application_name=second\noptions=-c lock_timeout=7s\n[{name}]\n{lines}application_name={name}\n"
+            f"options=-c lock_timeout=7s\n[{name}]\n{lines}application_name={name}\n"
         )
     for address, variables in (
         ("service=shop", {}),
@@ -194,9 +202,9 @@ async def test_a_service_leads_where_it_leads_libpq(services, tmp_path, monkeypa
         ("service=shop", "", ("PGSERVICEFILE", "missing.conf"), "missing.conf cannot be read"),
         ("service=shop", "require_auth=gss", None, "cannot honour its option require_auth"),
         ("service=shop", "sslmode=required", None, "sslmode must be one of"),
-        ("service=shop", "dbnam=shop", None, "line 2 of .*pg_service.conf"),
-        ("service=shop", "hunter2", None, "line 2 of .*pg_service.conf"),
-        ("service=shop", "service=other", None, "line 2 of .*pg_service.conf"),
+        ("service=shop", "dbnam=shop", None, "pg_service.conf has a line that is not name=value"),
+        ("service=shop", "hunter2", None, "pg_service.conf has a line that is not name=value"),
+        ("service=shop", "service=other", None, "pg_service.conf has a line that is not name=value"),
     ],
 )
 async def test_a_service_that_libpq_refuses_is_refused(
@@ -217,11 +225,36 @@ async def test_a_service_that_libpq_refuses_is_refused(
         assert "hunter2" not in str(refused.value)
 
 
+@pytest.mark.parametrize(
+    ("content", "named"),
+    [
+        (b"[shop]\npassword=hunter2\npassword=hunter2", "line 3 of .* repeats a service or an option"),
+        (b"[shop]\n[shop]\npassword=hunter2", "line 2 of .* repeats a service or an option"),
+        (b"password=hunter2\n[shop]", "has a line that is not name=value below"),
+        (b"[shop]\n=hunter2", "has a line that is not name=value below"),
+        ("[shop]\npassword=hunter2".encode("utf-16"), "is not UTF-8. Save it as UTF-8"),
+    ],
+)
+def test_a_broken_service_file_is_named_without_its_text(tmp_path, monkeypatch, content, named):
+    (tmp_path / "services").write_bytes(content)
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    with pytest.raises(InvalidAddress, match=named) as refused:
+        PostgresAddress.resolve("service=shop")
+    assert "hunter2" not in "".join(traceback.format_exception(refused.value))
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_a_service_file_may_have_a_byte_order_mark_and_any_line_ends(tmp_path, monkeypatch, newline):
+    (tmp_path / "services").write_text("[shop]\nhost=db\n  dbname=shop\n", "utf-8-sig", newline=newline)
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    assert PostgresAddress.resolve("service=shop").shown == "postgresql://db/shop?service=shop"
+
+
 async def test_new_connections_follow_a_changed_service(services, postgres_dsn, monkeypatch):
     file, lines = services
     file.write_text(f"[shop]\n{lines}")
     async with await Projection.connect("service=shop") as projection:
-        file.write_text(f"[shop]\ndbname=postgres\n{lines}")
+        file.write_text(re.sub("dbname=.*", "dbname=postgres", file.read_text()))
         async with projection.postgres.session(), projection.postgres.session() as second:
             assert await second.fetchval("SELECT current_database()") == "postgres"
     monkeypatch.setenv("PGSERVICE", "missing")  # a complete address does not need it

@@ -183,7 +183,7 @@ def test_invalid_variables_are_named(
         (b"partitions = true", r"TIDELOG_PARTITIONS \(partitions in tidelog.toml\): must be a whole number"),
         (b"retention_succeeded = false", r"\(retention_succeeded in tidelog.toml\): must be"),
         (b"partitions = ", r"tidelog\.toml is not valid TOML"),
-        (b"\xff", r"tidelog\.toml is not valid TOML"),
+        (b"\xff", r"tidelog\.toml is not UTF-8"),
     ],
 )
 def test_errors_in_the_file_are_named(folder: Path, content: bytes, message: str) -> None:

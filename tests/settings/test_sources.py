@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tidelog import Settings, SettingsError
-from tidelog.monitor.security.access import AccessFile
+from tidelog.monitor.security.access import AccessFile, MonitorError
 
 
 @pytest.fixture(autouse=True)
@@ -29,15 +29,16 @@ def test_an_empty_variable_is_not_set(folder, monkeypatch, caplog):
         Settings()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_an_env_file_is_not_read_unasked_but_reported(folder, caplog, encoding):
     lines = ["TIDELOG_POSTGRES=postgresql://ann:sesame@db/shop", "export TIDELOG_PREFIX = 'shop'"]
+    lines += ["set -a", "TIDELOG_LOG:postgresql://ann:sesame@db?sslmode=require"]
     (folder / ".env").write_bytes("\r\n".join(lines).encode(encoding))
     assert Settings().postgres.startswith("embedded:")
     (warning,) = caplog.messages
     assert ".env sets TIDELOG_POSTGRES, TIDELOG_PREFIX, but" in warning
     assert "--env-file .env" in warning
-    assert "sesame" not in warning
+    assert "sesame" not in warning.lower()
 
 
 def test_an_env_file_that_changes_nothing_is_not_reported(folder, monkeypatch, caplog):
@@ -52,10 +53,22 @@ def test_an_env_file_that_changes_nothing_is_not_reported(folder, monkeypatch, c
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_the_settings_file_may_have_a_byte_order_mark(folder, encoding):
-    (folder / "tidelog.toml").write_bytes('prefix = "shop"\r\n'.encode(encoding))
+def test_the_settings_file_may_have_a_byte_order_mark(folder):
+    (folder / "tidelog.toml").write_bytes('prefix = "shop"\r\n'.encode("utf-8-sig"))
     assert Settings().prefix == "shop"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_files_in_utf_16_are_named_with_the_remedy(folder, caplog, encoding):
+    (folder / ".env").write_text("TIDELOG_PREFIX=shop", encoding=encoding)
+    Settings()
+    assert "whether .env has settings, because it is not UTF-8. Save it as UTF-8" in caplog.text
+    (folder / "tidelog.toml").write_text('prefix = "shop"', encoding=encoding)
+    with pytest.raises(SettingsError, match=r"tidelog\.toml is not UTF-8\. Save it as UTF-8"):
+        Settings()
+    (folder / "monitor.toml").write_text(f'secret = "{"s" * 40}"', encoding=encoding)
+    with pytest.raises(MonitorError, match="Save it as UTF-8"):
+        AccessFile("monitor.toml").rules()
 
 
 def test_the_access_file_may_have_a_byte_order_mark(folder):
@@ -75,21 +88,30 @@ def test_durations(week):
     [
         ("postgres", "embedded:"),
         ("log", "embedded:"),
+        ("log", "sqlite:"),
         ("store", ""),
         ("monitor_access", ""),
         ("kafka_ca_file", ""),
     ],
 )
-def test_a_tilde_is_the_home_directory_unless_an_earlier_release_has_stored_data_under_it(
+def test_a_tilde_is_the_home_directory_and_never_hides_data_in_a_folder_of_that_name(
     folder, monkeypatch, name, scheme
 ):
+    def read(path):
+        (folder / "tidelog.toml").write_text(f'{name} = "{scheme}{path}"')
+        settings = Settings()
+        return str(settings.sqlite_log or getattr(settings, name).removeprefix(scheme))
+
     monkeypatch.setenv("HOME", f"{folder}/home")
-    (folder / "tidelog.toml").write_text(f'{name} = "{scheme}~/data"')
     (folder / "~").mkdir()
     (folder / "home").mkdir()
-    for parent in ("home", "~"):
-        (folder / parent / "data").touch()
-        assert getattr(Settings(), name) == f"{scheme}{folder}/{parent}/data"
+    (folder / "home" / "data").touch()
+    assert read("~/data") == f"{folder}/home/data"
+
+    (folder / "~" / "data").touch()
+    with pytest.raises(SettingsError, match=f"write the path as {folder}/~/data. Otherwise, write it as"):
+        read("~/data")
+    assert read(f"{folder}/~/data") == read("./~/data") == f"{folder}/~/data"
 
 
 def test_a_path_may_be_an_object_and_a_misspelt_argument_is_reported(folder, caplog):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from functools import partial
+from os.path import expanduser
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,8 +16,7 @@ from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption, duration_option
 from tidelog.runtime.connections import open_log, open_projection
-from tidelog.util.shell import expand_home
-from tidelog_events.spellings import decode_text
+from tidelog_events.spellings import NotUtf8, decode_text
 
 if TYPE_CHECKING:
     from tidelog.admin.check.shapes import Shapes
@@ -104,10 +104,12 @@ def _read_shapes(path: Path) -> Shapes:
     from tidelog.admin.check.shapes import Shapes
 
     try:
-        return msgspec.json.decode(decode_text(expand_home(path).read_bytes()), type=Shapes)
+        return msgspec.json.decode(decode_text(Path(expanduser(path)).read_bytes()), type=Shapes)
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}.") from None
-    except (msgspec.DecodeError, UnicodeError) as error:
+    except NotUtf8 as error:
+        raise UsageError(f"{path} is {error}.") from None
+    except msgspec.DecodeError as error:
         raise UsageError(f"{path} is not a file of `tidelog check --save`: {error}.") from None
 
 
@@ -115,6 +117,6 @@ def _write_shapes(path: Path, shapes: Shapes) -> None:
     import msgspec
 
     try:
-        expand_home(path).write_bytes(msgspec.json.format(msgspec.json.encode(shapes)) + b"\n")
+        Path(expanduser(path)).write_bytes(msgspec.json.format(msgspec.json.encode(shapes)) + b"\n")
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror}.") from None

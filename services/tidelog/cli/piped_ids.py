@@ -1,102 +1,71 @@
-"""Reads job ids from standard input, as a script, a spreadsheet, psql or PowerShell writes them.
+"""Reads job ids from standard input: one column of CSV, or one line with spaces between the ids.
 
-Every id has a slash, and none has a quote, a comma or white space. So nothing that is removed here can be an
-id, or a part of one. But an unknown first line may be a damaged id instead of a header, and is refused.
+A second column is refused, because it may hold the ids of other jobs, such as parents. Messages never quote
+the input, which may be the wrong file.
 """
 
 from __future__ import annotations
 
+import csv
 import re
-from typing import Final, NamedTuple, NoReturn
+from collections.abc import Iterator
+from io import StringIO
+from typing import Final, NoReturn
 
 from tidelog.client.building.checking import check_job_id
-from tidelog.client.invalid import InvalidCommand, shown
+from tidelog.client.invalid import InvalidCommand
 from tidelog_events.identity import JobId
-from tidelog_events.spellings import decode_text
+from tidelog_events.spellings import NotUtf8, decode_text
 
-_TYPE_LINE: Final = re.compile(r"#TYPE \S+")
-"""Windows PowerShell's `Export-Csv` writes it above the header."""
 _HEADER: Final = re.compile(r"job[_ ]?id", re.IGNORECASE)
-_RULE: Final = re.compile(r"-+")
-"""It underlines the header in a table with one column."""
-_FOOTER: Final = re.compile(r"\(\d+ \w+\)")
-"""psql's count of the rows, in any language."""
-_QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
+_TO_COMMAS: Final = str.maketrans("\t;|", ",,,")
+"""No id contains any of these separators."""
 _ONE_COLUMN: Final = (
     "Pipe in one column of ids, either without a header or with the header job_id, as `tidelog sql --plain` "
-    "and `psql --tuples-only` print it"
+    "and `psql --csv` print it"
 )
-
-
-class _Line(NamedTuple):
-    number: int
-    text: str
 
 
 def piped_ids(content: bytes) -> list[JobId]:
     """The ids in the input. Raises `InvalidCommand` if it holds anything else."""
-    lines = _lines(_decoded(content))
-    if lines and _TYPE_LINE.fullmatch(lines[0].text):
-        del lines[0]
-    if lines and _FOOTER.fullmatch(lines[-1].text):
-        del lines[-1]
-    if len(lines) > 1 and _RULE.fullmatch(lines[1].text) and "/" not in lines[0].text:
-        return [_id_in_table(line) for line in lines[2:]]
-    if lines and _HEADER.fullmatch(_cell(lines[0])):
-        return [_checked(line, _cell(line)) for line in lines[1:]]
-    return [_checked(line, word) for line in lines for word in _words(line)]
-
-
-def _decoded(content: bytes) -> str:
     try:
-        text = decode_text(content)
-    except UnicodeDecodeError:
-        text = None
-    if text is None or "\0" in text:
-        raise InvalidCommand(
-            "job_id",
-            "standard input is neither UTF-8 nor UTF-16 with a byte order mark. No job was touched. Save the "
-            "ids as text or CSV in UTF-8",
-        )
-    return text
+        cells = list(_column(decode_text(content)))
+    except NotUtf8 as error:
+        raise InvalidCommand("job_id", f"standard input is {error}. No job was touched") from None
+    if cells and _HEADER.fullmatch(cells[0][1]):
+        del cells[0]
+    elif len(cells) == 1:  # as `echo $ids` prints them. In several lines, spaces would separate columns.
+        line, text = cells[0]
+        cells = [(line, word) for word in text.split(" ") if word]
+    return [_checked(line, text) for line, text in cells]
 
 
-def _lines(text: str) -> list[_Line]:
-    """The lines that are not empty, without padding, and without the empty cells at their ends.
-
-    Where files were concatenated, a later line may begin with a byte order mark too.
-    """
-    lines = (
-        _Line(number, line.lstrip("\ufeff").strip().rstrip(",; "))
-        for number, line in enumerate(text.splitlines(), 1)
-    )
-    return [line for line in lines if _cell(line)]
-
-
-def _cell(line: _Line) -> str:
-    """The text of a line without its quotes."""
-    quoted = _QUOTED.fullmatch(line.text)
-    return quoted[2].strip() if quoted else line.text
-
-
-def _words(line: _Line) -> list[str]:
-    """Plain ids may share a line. Several quoted ones would be columns, of which any might be meant."""
-    return [_cell(line)] if _QUOTED.fullmatch(line.text) else line.text.split()
+def _column(text: str) -> Iterator[tuple[int, str]]:
+    """The cells that are not empty, each with the number of its line."""
+    rows = csv.reader(StringIO(text.translate(_TO_COMMAS), newline=None), strict=True)
+    limit = csv.field_size_limit(len(text))  # one line may hold all ids
+    line = 1
+    try:
+        for row in rows:
+            first, *others = [cell.strip() for cell in row] or [""]
+            if any(others):
+                _refuse(line, "has a second column")
+            if first:
+                yield line, first
+            line = rows.line_num + 1
+    except csv.Error:
+        _refuse(line, "has a misplaced quote")
+    finally:
+        csv.field_size_limit(limit)
 
 
-def _id_in_table(line: _Line) -> JobId:
-    if line.text.endswith(("...", "…")):
-        _refuse(line, f"the table has cut off {shown(line.text)}", "Save the ids as CSV instead")
-    return _checked(line, _cell(line))
-
-
-def _checked(line: _Line, text: str) -> JobId:
+def _checked(line: int, text: str) -> JobId:
     try:
         return check_job_id(text)
-    except InvalidCommand as error:
-        _refuse(line, error.message, _ONE_COLUMN)
+    except InvalidCommand:
+        _refuse(line, "is not one id of the form <queue>/<key>")
 
 
-def _refuse(line: _Line, problem: str, remedy: str) -> NoReturn:
-    message = f"in line {line.number} of standard input, {problem}. No job was touched. {remedy}"
+def _refuse(line: int, problem: str) -> NoReturn:
+    message = f"line {line} of standard input {problem}. No job was touched. {_ONE_COLUMN}"
     raise InvalidCommand("job_id", message) from None

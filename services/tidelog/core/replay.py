@@ -12,7 +12,7 @@ from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, SECOND, Instant
 from tidelog_events.jsontext import Json, NotJson, loads
 from tidelog_events.parsing import parse_command
 from tidelog_events.record import JobRecord
-from tidelog_events.spellings import parse_time, utf8_lines
+from tidelog_events.spellings import NotUtf8, decode_text, parse_time
 from tidelog_events.transitions import Transition
 from tidelog_events.wire import derive, encode
 
@@ -38,10 +38,14 @@ class Line:
 
 def read_line(number: int, raw: bytes) -> Line | None:
     """Parse a line of a script. Returns None for a blank line. Raises `BadInput`."""
-    if not raw.strip():
+    try:
+        text = decode_text(raw)
+    except NotUtf8 as error:
+        raise BadInput(f"line {number}: the script is {error}") from None
+    if not text.strip():
         return None
     try:
-        fields = loads(raw)
+        fields = loads(text.encode())
     except NotJson as error:
         raise BadInput(f"line {number}: {error}") from None
     if not isinstance(fields, dict):
@@ -86,11 +90,7 @@ class Replay:
         Raises:
             BadInput: a line is invalid. The output of earlier lines was yielded before.
         """
-        try:
-            numbered = enumerate(utf8_lines(lines), 1)
-        except UnicodeDecodeError as error:
-            raise BadInput(f"the script is not valid text: {error}") from None
-        for number, raw in numbered:
+        for number, raw in enumerate(lines, 1):
             line = read_line(number, raw)
             if line is not None:
                 for output in self._play(line):

@@ -15,6 +15,7 @@ from contextlib import suppress
 from datetime import timedelta
 from email.utils import parsedate_to_datetime
 from hashlib import sha256
+from os.path import expanduser
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -22,7 +23,6 @@ import httpx
 
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, DeliveryRefused
-from tidelog.util.shell import expand_home
 from tidelog.values.rows import unguarded
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import in_seconds
@@ -295,7 +295,7 @@ def _checked_headers(headers: Mapping[str, object]) -> dict[str, str]:
 
 def _tls_context(ca_file: str) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=ca_file and expand_home(ca_file))
+        return ssl.create_default_context(cafile=expanduser(ca_file))
     except OSError as error:
         raise BadObserver(f"The webhook's ca_file {ca_file} cannot be read: {error}.") from None
 

@@ -7,21 +7,19 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
+from io import StringIO
 from pathlib import Path
 from typing import Final
 
+from dotenv.parser import parse_stream
+
 from tidelog.settings.sources import PREFIX, SETTINGS_FILE, names_of
-from tidelog_events.spellings import decode_text
+from tidelog_events.spellings import NotUtf8, decode_text
 
 _logger = logging.getLogger("tidelog.settings")
 
 _TESTS_PREFIX: Final = "TIDELOG_TEST_"
 _ENV_FILE: Final = ".env"
-_ENV_LINE: Final = re.compile(
-    rf"""^[ \t]*(?:export[ \t]+)?((?!{_TESTS_PREFIX}){PREFIX}\w+)[ \t]*=[ \t]*(?!""|'')[^\s#]""",
-    re.MULTILINE | re.IGNORECASE,
-)
-"""A line that gives one of our variables a value."""
 _SERVICE_LINK: Final = re.compile(
     r"_(?:SERVICE_HOST=|SERVICE_PORT(?:_\w+)?=|PORT=(?:tcp|udp|sctp)://|PORT_\d+_(?:TCP|UDP|SCTP)[_=])"
 )
@@ -36,11 +34,17 @@ def warn_of_env_file(given: Iterable[str]) -> None:
     path = Path(_ENV_FILE)
     try:
         text = decode_text(path.read_bytes()) if path.is_file() else ""
-    except (OSError, UnicodeDecodeError):
+    except OSError:
         return
+    except NotUtf8 as error:
+        _logger.warning("Tidelog cannot tell whether %s has settings, because it is %s.", _ENV_FILE, error)
+        return
+    # `dotenv_values` would log each broken line of a file that may belong to another program.
+    names = {line.key.upper() for line in parse_stream(StringIO(text)) if line.key and line.value}
     loaded = {name.upper() for name, value in os.environ.items() if value}
     loaded |= {f"{PREFIX}{field.upper()}" for field in given}
-    if ignored := sorted({name.upper() for name in _ENV_LINE.findall(text)} - loaded):
+    # What stands before the = of a broken line, such as `TIDELOG_LOG:postgresql://…?a=b`, may be secret.
+    if ignored := sorted(name for name in names - loaded if _is_ours(name) and name.isidentifier()):
         _logger.warning(
             "%s sets %s, but Tidelog reads this file only when asked. Pass `--env-file %s` to `tidelog`, and "
             "load the file in your application.",
@@ -58,8 +62,7 @@ def warn_of_unknown(variables: Mapping[str, str], keys: Iterable[str], known: li
     """Warn of variables, and of keys of the file, that are none of the `known` fields."""
     for name in sorted(variables):
         upper = name.upper()  # pydantic ignores the case of variables
-        is_ours = upper.startswith(PREFIX) and not upper.startswith(_TESTS_PREFIX)
-        if is_ours and not _SERVICE_LINK.search(f"{name}={variables[name]}"):
+        if _is_ours(upper) and not _SERVICE_LINK.search(f"{name}={variables[name]}"):
             field = upper.removeprefix(PREFIX).lower()
             warn_unless_known(f"The environment variable {name}", field, known)
     for key in keys:
@@ -72,3 +75,7 @@ def warn_unless_known(what: str, field: str, known: list[str]) -> None:
         near = get_close_matches(field, known, 1)
         hint = f" Did you mean {names_of(near[0])}?" if near else ""
         _logger.warning("%s is not a setting of Tidelog and is ignored.%s", what, hint)
+
+
+def _is_ours(name: str) -> bool:
+    return name.startswith(PREFIX) and not name.startswith(_TESTS_PREFIX)

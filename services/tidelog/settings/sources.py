@@ -9,7 +9,7 @@ from typing import Final
 
 from tidelog.settings.errors import SettingsError
 from tidelog.settings.project import current_project
-from tidelog_events.spellings import decode_text
+from tidelog_events.spellings import NotUtf8, decode_text
 
 SETTINGS_FILE: Final = "tidelog.toml"
 PREFIX: Final = "TIDELOG_"
@@ -25,7 +25,9 @@ def read_settings_file() -> dict[str, object]:
     path = Path(SETTINGS_FILE)
     try:
         return tomllib.loads(decode_text(path.read_bytes())) if path.is_file() else {}
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError, OSError) as error:
+    except NotUtf8 as error:
+        raise SettingsError(f"{SETTINGS_FILE} is {error}.") from None
+    except (tomllib.TOMLDecodeError, OSError) as error:
         raise SettingsError(
             f"{SETTINGS_FILE} is not valid TOML: {error}. Correct or remove the file."
         ) from None

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from ipaddress import ip_network
 from math import inf
+from os.path import expanduser, lexists
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar
 
@@ -17,7 +18,6 @@ from pydantic import AfterValidator, BeforeValidator, ByteSize, Field, TypeAdapt
 from pydantic_settings import NoDecode
 
 from tidelog.log.kafka.options import KAFKA_SCHEME
-from tidelog.util.shell import expand_home
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import in_seconds, parse_duration
 from tidelog_postgres.address import PostgresAddress, is_postgres
@@ -83,6 +83,18 @@ def _read_switch(value: object) -> object:
     raise ValueError("must be on or off")
 
 
+def _read_path(value: str) -> str:
+    """The absolute path, in which a leading `~` is the home directory."""
+    expanded = expanduser(value)
+    # Releases up to 0.6.0 took the tilde literally. The home directory would start an empty installation.
+    if expanded != value and lexists(value):
+        raise ValueError(
+            "its ~ means the home directory, but the path also exists below a folder that is named ~. To use"
+            f" that data, write the path as {Path(value).absolute()}. Otherwise, write it as {expanded}"
+        )
+    return str(Path(expanded).absolute())
+
+
 def read_address(schemes: tuple[str, ...], value: str) -> str:
     """Check an address of Postgres, or one with one of these schemes."""
     if is_postgres(value):
@@ -93,13 +105,14 @@ def read_address(schemes: tuple[str, ...], value: str) -> str:
         return value.strip()
     if any(value.startswith(scheme) and value != scheme for scheme in schemes):
         scheme, colon, path = value.partition(":")
-        return f"{scheme}:{expand_home(path).absolute()}" if scheme + colon == "embedded:" else value
+        return f"{scheme}:{_read_path(path)}" if scheme + colon == "embedded:" else value
     raise ValueError(f"must start with {' or '.join(('postgresql://', *schemes))}, followed by an address")
 
 
 def read_log(value: str) -> str:
-    is_sqlite = value.startswith(SQLITE_SCHEME) and value != SQLITE_SCHEME
-    return value if is_sqlite else read_address(_LOG_SCHEMES, value)
+    if value.startswith(SQLITE_SCHEME) and value != SQLITE_SCHEME:
+        return SQLITE_SCHEME + _read_path(value.removeprefix(SQLITE_SCHEME))
+    return read_address(_LOG_SCHEMES, value)
 
 
 def _read_outboxes(value: object) -> object:
@@ -240,7 +253,7 @@ Duration = Annotated[Converted[float], BeforeValidator(_read_duration)]
 AbsolutePath = Annotated[
     Converted[str],
     BeforeValidator(lambda value: str(value) if isinstance(value, Path) else value),
-    AfterValidator(lambda value: str(expand_home(value).absolute())),
+    AfterValidator(_read_path),
 ]
 File = Annotated[AbsolutePath, AfterValidator(_read_file)]
 Url = Annotated[str, AfterValidator(_check_url)]

@@ -57,4 +57,4 @@ def expand_home(path: str | Path) -> Path:
 
     Releases up to 0.6.0 took the tilde literally, so an installation may have its data in a folder named `~`.
     """
-    return Path(path if os.path.lexists(path) else os.path.expanduser(path))  # noqa: PTH111  never raises
+    return Path(path if os.path.lexists(path) else os.path.expanduser(path))

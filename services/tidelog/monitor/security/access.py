@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, Self, TypeAlias
 from tidelog.util.private import create_folder, protect_own_folder
 from tidelog_events.bounds import MAX_ACTOR_CHARS
 from tidelog_events.errors import TidelogError
+from tidelog_events.spellings import NotUtf8, decode_text
 
 _logger = logging.getLogger("tidelog.monitor.access")
 
@@ -323,8 +324,8 @@ class AccessFile:
             version = ()
         if version != self._version:
             try:
-                self._rules = AccessRules.parse(self.path.read_text(encoding="utf-8-sig"))
-            except (MonitorError, OSError, UnicodeDecodeError) as error:
+                self._rules = AccessRules.parse(decode_text(self.path.read_bytes()))
+            except (MonitorError, OSError, NotUtf8) as error:
                 if self._version is None:
                     raise MonitorError(
                         f"{self.path} cannot be used: {error}. Correct or delete it."

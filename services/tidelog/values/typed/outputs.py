@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from inspect import signature
-from typing import Any, Final
-
-from pydantic import TypeAdapter
+from typing import Any
 
 from tidelog.values.errors import ValueUnreadable
 from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog_events.jsontext import loads
-
-_READS_NAMES: Final = "by_name" in signature(TypeAdapter.validate_json).parameters
-"""Before 2.11, pydantic reads a field that has an alias only by that alias."""
 
 
 class OutputType:
@@ -41,19 +35,17 @@ class OutputType:
         """Workers write the names of fields, but aliases for a sink or for `ctx.call`. Both are accepted."""
         if self._type.hint is Any:
             return self._type.decode(text)
-        options = {"by_name": True} if _READS_NAMES else {}
-        if self._type.is_ambiguous(text, **options):
+        if self._type.is_ambiguous(text, by_name=True):
             raise UnfitValue("fits several classes of its union. Give each class a Literal field")
         for naming in ({}, {"by_alias": True}):
             # The check gets a value of its own, since a dump uses up iterators.
-            agrees = _agrees(loads(text), self._type.dump(self._type.decode(text, **options), **naming))
+            agrees = _agrees(loads(text), self._type.dump(self._type.decode(text, by_name=True), **naming))
             if agrees:
-                return self._type.decode(text, **options)
+                return self._type.decode(text, by_name=True)
             if agrees is not None:
                 break
         raise UnfitValue(
-            "would be misread by its type. Check that no field was renamed, that validators can run twice, "
-            "and that fields with aliases can be read by name (populate_by_name)"
+            "would be misread by its type. Check that no field was renamed, and that validators can run twice"
         )
 
 
