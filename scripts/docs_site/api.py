@@ -35,6 +35,8 @@ _ENTRY: Final = re.compile(r"^    (?! |\* )(?P<names>\*{0,2}\w[\w., *]*): ", re.
 _CONTRACT: Final = re.compile(r" \(docs/contract/[\w-]+\.md\)")
 _LINE: Final = 90
 """Longer signatures get a line for each parameter."""
+_HIDDEN_PARAMETERS: Final = ("self", "cls", "edition")
+"""`App` still accepts `edition=2`, which chooses nothing."""
 
 
 def api_page(name: str) -> str:
@@ -135,7 +137,7 @@ def _signature(documented: Any, name: str) -> str:
             annotation=_source(parameter.annotation), default=_source_if_opaque(parameter.default)
         )
         for parameter in signature.parameters.values()
-        if parameter.name not in ("self", "cls") and not parameter.name.startswith("_")
+        if parameter.name not in _HIDDEN_PARAMETERS and not parameter.name.startswith("_")
     ]
     result = signature.return_annotation
     if isinstance(documented, type) or result in (inspect.Signature.empty, "None"):
