@@ -165,8 +165,8 @@ class World:
         asked: the names that the newest run of the code has reached.
     """
 
-    def __init__(self, program, *, replay, shares_results=True, edition=1, **options):
-        app = App() if edition == 1 else App(edition=edition)  # releases without editions run this too
+    def __init__(self, program, *, replay, shares_results=True, **options):
+        app = App()
         self.effects, self.is_repaired = [], False
         self.program, self.shares_results, self.asked = program, shares_results, set()
 

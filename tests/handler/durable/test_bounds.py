@@ -5,7 +5,7 @@ import pytest
 from tidelog import App, StrictContext
 from tidelog.testing import Harness
 
-app = App(edition=2)
+app = App()
 RECORDS, BYTES = "room for the records of 1000 steps", "at most 262144 are allowed"
 
 

@@ -12,7 +12,7 @@ from tests.handler.durable.test_call_repairs import repaired
 from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 from tests.values.encryption.test_jobs import shop as encrypted_shop
 
-from tidelog import CallFailed, JobContext, Signal
+from tidelog import CallFailed, Retry, Signal, Step, StepFailed, StrictContext
 from tidelog.core.changelog import awaited_children
 from tidelog.core.messages import StartChild
 from tidelog.encryption import MemoryKeyStore
@@ -23,7 +23,7 @@ from tidelog_events.commands import Claim, Failure, Report, Unroutable
 
 
 async def test_the_remembered_key_of_another_job_stays_taken_after_a_requeue(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         await ctx.sleep("until it is purged", 2 * 86_400)
         return await ctx.call("one", shop.child.job(1), key="k")
 
@@ -35,7 +35,7 @@ async def test_the_remembered_key_of_another_job_stays_taken_after_a_requeue(sho
 
 
 async def test_a_child_that_an_operator_has_cancelled_first_keeps_that_cause(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("one", slow.job(), key="b")
 
     @shop.app.job("slow", queue=shop.child.queue)
@@ -53,8 +53,8 @@ async def test_a_child_that_an_operator_has_cancelled_first_keeps_that_cause(sho
 
 
 async def test_a_quarantined_caller_with_a_deadline_cancels_its_children(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(ctx.call("one", shop.child.job(1), delay=60), ctx.sleep("nap", 1))
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.gather(ctx.call("one", shop.child.job(1), delay=60), ctx.sleep("nap", 1))
 
     async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
         await h.pause_queue("default")
@@ -83,7 +83,7 @@ async def test_a_repair_that_calls_another_job_gets_a_new_child(shop: Shop) -> N
     async def better() -> int:
         return 7
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1) if shop.broken else better.job())
 
     async with await shop.start(parent) as h:
@@ -94,7 +94,7 @@ async def test_a_repair_that_calls_another_job_gets_a_new_child(shop: Shop) -> N
 async def test_a_repair_may_give_another_key_to_a_child_whose_id_was_taken(shop: Shop) -> None:
     shop.broken.add(0)
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         keys = "kk" if shop.broken else "kl"
         return [await ctx.call(str(n), shop.child.job(n), key=key) for n, key in enumerate(keys, 1)]
 
@@ -104,9 +104,9 @@ async def test_a_repair_may_give_another_key_to_a_child_whose_id_was_taken(shop:
 
 
 async def test_a_plain_handler_records_a_caught_failure_before_it_calls(shop: Shop) -> None:
-    def parent(ctx: JobContext) -> int:
-        with suppress(ZeroDivisionError):
-            ctx.step_blocking("card", lambda: 1 / 0)
+    def parent(ctx: StrictContext) -> int:
+        with suppress(StepFailed):
+            ctx.step_blocking(Step("card", retry=Retry(1)), lambda: 1 / 0)
         return ctx.call_blocking("voucher", shop.child.job(1))
 
     async with await shop.start(parent) as h:
@@ -114,7 +114,7 @@ async def test_a_plain_handler_records_a_caught_failure_before_it_calls(shop: Sh
 
 
 async def test_a_child_whose_follow_up_is_refused_has_done_its_work() -> None:
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         with suppress(CallFailed):
             await ctx.call("one", "card", queue="unserved", key="b")
 
@@ -126,7 +126,7 @@ async def test_a_child_whose_follow_up_is_refused_has_done_its_work() -> None:
         assert h.job(JOB).state == "DeadLettered"
 
 
-async def test_a_call_that_is_cancelled_while_it_begins_has_its_child(monkeypatch) -> None:
+async def test_a_call_that_loses_its_race_while_it_waits_for_a_key_cancels_its_child(monkeypatch) -> None:
     app, ran, get = encrypted_shop(), [], MemoryKeyStore.get
 
     async def slow(store, names):
@@ -138,21 +138,20 @@ async def test_a_call_that_is_cancelled_while_it_begins_has_its_child(monkeypatc
         ran.append("note")
 
     @app.job("parent")
-    async def parent(ctx: JobContext) -> None:
-        task = asyncio.create_task(ctx.call("one", note.job(), data_key="user-1"))
-        await asyncio.sleep(1)
-        task.cancel()
-        await asyncio.wait([task])
+    async def parent(ctx: StrictContext) -> str:
+        call = ctx.call("one", note.job(), data_key="user-1")
+        return (await ctx.race("first", call=call, nap=ctx.sleep("nap", 1)))[0]
 
     monkeypatch.setattr(MemoryKeyStore, "get", slow)
     async with Harness(app) as h:
-        await h.enqueue(parent.job())
+        job_id = await h.enqueue(parent.job())
         await h.run_until_idle()
-        assert ran == ["note"]
+        h.assert_output(job_id, "nap")
+        assert ([job.state for job in h.jobs(wire_name="note")], ran) == (["Cancelled"], [])
 
 
 async def test_the_name_of_who_cancels_a_child_is_not_taken_for_its_error(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("one", shop.child.job(1), delay=5)
 
     async with await shop.start(parent) as h:

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
-from tidelog import CallFailed, GiveUp, JobContext, Signal
+from tidelog import CallFailed, GiveUp, NotRequeueable, Signal, StrictContext
 from tidelog.testing import Harness
 
 # ruff: noqa: F811
@@ -31,14 +31,14 @@ async def test_one_requeue_repairs_a_tree_and_repeats_only_what_failed(shop: Sho
     shop.broken |= {1, 3}
 
     @shop.app.job("middle")
-    async def middle(ctx: JobContext) -> int:
+    async def middle(ctx: StrictContext) -> int:
         await ctx.step("once", shop.ran.append, "step")
-        return sum(await asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(5))))
+        return sum(await ctx.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(5))))
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("middle", middle.job())
 
-    def plain(ctx: JobContext) -> int:
+    def plain(ctx: StrictContext) -> int:
         return ctx.call_blocking("middle", middle.job())
 
     async with await shop.start(plain if is_plain else parent) as h:
@@ -51,7 +51,7 @@ async def test_one_requeue_repairs_a_tree_and_repeats_only_what_failed(shop: Sho
 async def test_the_child_may_be_requeued_too(shop: Shop, order: str) -> None:
     shop.broken.add(1)
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1, seconds=5))
 
     async with await shop.start(parent) as h:
@@ -65,7 +65,7 @@ async def test_the_child_may_be_requeued_too(shop: Shop, order: str) -> None:
 
 @pytest.mark.parametrize("key", [None, "remembered"])
 async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop, key) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1), key=key, delay=5)
 
     async with await shop.start(parent) as h:
@@ -78,11 +78,11 @@ async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop, key) 
 
 async def test_children_that_the_deadline_has_cancelled_go_on_with_their_steps(shop: Shop) -> None:
     @shop.app.job("middle")
-    async def middle(ctx: JobContext) -> list[int]:
+    async def middle(ctx: StrictContext) -> list[int]:
         await ctx.step("once", shop.ran.append, "step")
-        return await asyncio.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 30)))
+        return await ctx.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 30)))
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         return await ctx.call("middle", middle.job(), order_key="k")
 
     async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
@@ -95,12 +95,11 @@ async def test_children_that_the_deadline_has_cancelled_go_on_with_their_steps(s
 async def test_a_fresh_start_does_not_take_the_old_child_with_the_same_key(shop: Shop, seconds: int) -> None:
     numbers = [1]
 
-    async def parent(ctx: JobContext) -> int:
-        call = asyncio.create_task(ctx.call("one", shop.child.job(numbers[0], seconds), key="k"))
-        if numbers[0] == 1:
-            await ctx.sleep("nap", 1)
+    async def parent(ctx: StrictContext) -> int:
+        if numbers[0] == 1 and ctx.attempt > 1:
             raise GiveUp("wrong arguments")
-        return await call
+        call = ctx.call("one", shop.child.job(numbers[0], seconds), key="k")
+        return (await ctx.gather(call, ctx.sleep("nap", 1)))[0]
 
     async with await shop.start(parent) as h:
         await h.advance(5)
@@ -118,7 +117,7 @@ async def test_a_fresh_start_does_not_take_the_old_child_with_the_same_key(shop:
 async def test_a_failure_that_the_handler_has_dealt_with_stays(shop: Shop, is_child_requeued: bool) -> None:
     shop.broken |= {1, 3}
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         try:
             paid = await ctx.call("card", shop.child.job(1))
         except CallFailed:
@@ -131,10 +130,10 @@ async def test_a_failure_that_the_handler_has_dealt_with_stays(shop: Shop, is_ch
         assert (h.job(JOB).output_value, shop.ran) == ([20, 30], [1] * is_child_requeued + [3])
 
 
-async def test_a_failure_that_is_raised_again_after_a_clean_up_is_retried(shop: Shop) -> None:
+async def test_a_failure_that_is_raised_again_after_a_clean_up_is_retried_only_on_request(shop: Shop) -> None:
     shop.broken.add(1)
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         try:
             return await ctx.call("one", shop.child.job(1))
         except CallFailed as error:
@@ -144,17 +143,17 @@ async def test_a_failure_that_is_raised_again_after_a_clean_up_is_retried(shop: 
     async with await shop.start(parent) as h:
         await h.run_until_idle()
         assert shop.ran == [1, 1, 2], "the retries of the caller must not requeue the child"
-        await repaired(h, shop, JOB)
+        with pytest.raises(NotRequeueable, match="further steps after 'one' failed"):
+            await h.requeue(JOB)
+        await repaired(h, shop, JOB, retry_failed=True)
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
 
 async def test_a_call_that_has_lost_a_race_is_not_retried(shop: Shop) -> None:
     shop.broken |= {1, 2}
 
-    async def parent(ctx: JobContext) -> int:
-        call = asyncio.create_task(ctx.call("slow", shop.child.job(1, seconds=20)))
-        await asyncio.wait([call, asyncio.create_task(ctx.sleep("nap", 5))], return_when="FIRST_COMPLETED")
-        call.cancel()
+    async def parent(ctx: StrictContext) -> int:
+        await ctx.race("first", slow=ctx.call("slow", shop.child.job(1, seconds=20)), nap=ctx.sleep("nap", 5))
         return await ctx.call("instead", shop.child.job(2))
 
     async with await shop.start(parent) as h:
@@ -162,19 +161,17 @@ async def test_a_call_that_has_lost_a_race_is_not_retried(shop: Shop) -> None:
         assert (h.job(JOB).output_value, shop.ran) == (20, [2])
 
 
-@pytest.mark.parametrize("how", ["gather", "nested", "wait"])
+@pytest.mark.parametrize("how", ["gather", "nested", "race"])
 async def test_a_call_that_the_handler_has_left_behind_is_not_retried(shop: Shop, how: str) -> None:
     shop.broken |= {1, 2, 3}
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         flight, hotel = ctx.call("flight", shop.child.job(1)), ctx.call("hotel", shop.child.job(2, seconds=5))
         with suppress(CallFailed):
-            if how == "wait":
-                tasks = map(asyncio.create_task, (flight, hotel))
-                (first,), _ = await asyncio.wait(tasks, return_when="FIRST_COMPLETED")
-                first.result()
+            if how == "race":
+                await ctx.race("first", flight=flight, hotel=hotel)
             else:
-                await asyncio.gather(flight, hotel if how == "gather" else asyncio.gather(hotel))
+                await ctx.gather(flight, hotel if how == "gather" else ctx.gather(hotel))
         return await ctx.call("refund", shop.child.job(3))
 
     async with await shop.start(parent) as h:
@@ -182,39 +179,29 @@ async def test_a_call_that_the_handler_has_left_behind_is_not_retried(shop: Shop
         assert (h.job(JOB).output_value, shop.ran) == (30, [3])
 
 
-@pytest.mark.parametrize("how", ["later", "in turns", "by a callback", "by an event"])
-async def test_a_call_that_is_awaited_only_later_is_retried(shop: Shop, how: str) -> None:
+async def test_a_call_is_retried_although_another_branch_has_run_a_step_after_its_failure(shop: Shop) -> None:
     shop.broken.add(2)
 
-    async def parent(ctx: JobContext) -> int:
-        one, two = (asyncio.create_task(ctx.call(str(n), shop.child.job(n))) for n in (1, 2))
-        await (
-            asyncio.wait([one, two], return_when="FIRST_COMPLETED")
-            if how[0] == "i" or "event" in how
-            else one
-        )
-        await ctx.step("between", asyncio.sleep, 5)
-        if how.startswith("by") and not two.done():
-            ended = asyncio.Event()
-            two.add_done_callback(lambda _: ended.set())
-            await ended.wait()
-        return await two
+    async def parent(ctx: StrictContext) -> int:
+        async def other() -> None:
+            await ctx.call("1", shop.child.job(1, seconds=3))
+            await ctx.step("between", asyncio.sleep, 5)
 
-    async with await shop.start(parent, patience=0.2) as h:  # the harness takes an event for real work
+        return (await ctx.gather(other(), ctx.call("2", shop.child.job(2))))[1]
+
+    async with await shop.start(parent) as h:
         await repaired(h, shop, JOB)
-        # An event hides whether a call that has lost a race is still wanted. The job must not hang.
-        assert h.job(JOB).state == ("DeadLettered" if how == "by an event" else "Succeeded")
+        assert (h.job(JOB).output_value, shop.ran) == (20, [2])
 
 
 async def test_failures_that_a_gather_has_collected_over_several_attempts_are_retried(shop: Shop) -> None:
     shop.broken |= {1, 20}
 
-    async def parent(ctx: JobContext) -> list[int]:
-        calls = (ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 20, 60))
-        pages = await asyncio.gather(*calls, return_exceptions=True)
-        if failed := sum(isinstance(page, CallFailed) for page in pages):
-            raise GiveUp(f"{failed} pages have failed")
-        return pages
+    async def parent(ctx: StrictContext) -> list[int]:
+        try:
+            return [*await ctx.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 20, 60)))]
+        except CallFailed as error:
+            raise GiveUp("some pages have failed") from error
 
     async with await shop.start(parent) as h:
         await repaired(h, shop, JOB)
@@ -225,13 +212,15 @@ async def test_from_step_makes_new_children_and_cancels_the_dropped_ones(shop: S
     numbers = [1, 2, 3]
     shop.broken.add(2)
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
+        if ctx.attempt > 1 and numbers[1] == 2:
+            raise GiveUp("wrong arguments")
         calls = zip("abc", numbers, (0, 0, 60), strict=True)
-        return await asyncio.gather(*(ctx.call(name, shop.child.job(n, wait)) for name, n, wait in calls))
+        return await ctx.gather(*(ctx.call(name, shop.child.job(n, wait)) for name, n, wait in calls))
 
     async with await shop.start(parent) as h:
         await h.advance(5)
-        numbers[:] = [4, 5, 6]
+        numbers[1:] = [5, 6]
         await h.requeue(JOB, from_step="b")
         await h.run_until_idle()
         assert h.job(JOB).output_value == [10, 50, 60], "the output of a is asked for again"
@@ -239,9 +228,9 @@ async def test_from_step_makes_new_children_and_cancels_the_dropped_ones(shop: S
 
 
 async def test_a_dropped_output_whose_child_is_gone_is_not_taken_for_a_failure(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int | None:
+    async def parent(ctx: StrictContext) -> int | None:
         with suppress(CallFailed):
-            one, _ = await asyncio.gather(ctx.call("one", shop.child.job(1, 5)), ctx.step("step", int))
+            one, _ = await ctx.gather(ctx.call("one", shop.child.job(1, 5)), ctx.step("step", int))
             if not shop.broken:
                 return one
             raise GiveUp("broken")
@@ -256,7 +245,7 @@ async def test_a_dropped_output_whose_child_is_gone_is_not_taken_for_a_failure(s
 
 
 async def test_a_cancelled_child_keeps_its_delay(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("reminder", shop.child.job(1), due=due)
 
     due = Harness(shop.app).now + timedelta(days=3)
@@ -278,7 +267,7 @@ async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop
             raise ending("interrupted") from None
         return "card"
 
-    async def parent(ctx: JobContext) -> str:
+    async def parent(ctx: StrictContext) -> str:
         with suppress(CallFailed):
             return await ctx.call("card", card.job())
         return "fallback"
@@ -290,12 +279,15 @@ async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop
         assert h.job(JOB).output_value == "card"
 
 
+@pytest.mark.parametrize("limit", [None, 2])
 @pytest.mark.parametrize("requeue_at", [6, 60], ids=["one is still stopping", "all have stopped"])
-async def test_cancelled_children_with_an_order_key_go_on_in_their_order(shop: Shop, requeue_at: int) -> None:
+async def test_cancelled_children_with_an_order_key_go_on_in_their_order(
+    shop: Shop, requeue_at: int, limit: int | None
+) -> None:
     write = writer(shop)
 
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(*(ctx.call(f"v{n}", write.job(n), order_key="row") for n in (1, 2, 3)))
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.call(f"v{n}", write.job(n), order_key="row") for n in (1, 2, 3)), limit=limit)
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
         await h.advance(requeue_at)
@@ -305,7 +297,7 @@ async def test_cancelled_children_with_an_order_key_go_on_in_their_order(shop: S
 
 
 async def test_a_child_whose_unique_key_is_taken_is_tried_once_for_each_requeue(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1, seconds=30), unique_key="site")
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
@@ -314,13 +306,14 @@ async def test_a_child_whose_unique_key_is_taken_is_tried_once_for_each_requeue(
         await h.requeue(JOB)
         await h.run_due()
         assert h.job(JOB).terminal_cause.endswith("another job has its unique key")
-        assert len(await h.steps(JOB)) == 4
+        tries = ["call#1:one", "ended#1:one", "call#2:one", "ended#2:one", "failed#2:one"]
+        assert [step.name for step in await h.steps(JOB)] == tries
         await repaired(h, shop, JOB)
         assert (h.job(JOB).output_value, len(children(h))) == (10, 2)
 
 
 async def test_a_requeued_child_expires_as_its_call_says(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int | None:
+    async def parent(ctx: StrictContext) -> int | None:
         with suppress(CallFailed):
             return await ctx.call("ship", shop.child.job(1), signal=Signal("paid"), expires_in=3_600)
 
@@ -334,7 +327,7 @@ async def test_a_requeued_child_expires_as_its_call_says(shop: Shop) -> None:
 
 
 async def test_a_child_whose_time_is_over_is_left_to_the_operator(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1), deadline=end)
 
     end = Harness(shop.app).now + timedelta(hours=1)
@@ -350,12 +343,12 @@ async def test_a_child_whose_time_is_over_is_left_to_the_operator(shop: Shop) ->
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_a_child_keeps_its_steps_if_the_fix_names_another_queue(shop: Shop, key: str | None) -> None:
     @shop.app.job("pay", queue=shop.child.queue)
-    async def pay(ctx: JobContext) -> None:
+    async def pay(ctx: StrictContext) -> None:
         await ctx.step("charge", shop.ran.append, "charge")
         if shop.broken:
             raise GiveUp("out of memory")
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("pay", pay.job(), key=key, queue=None if shop.broken else "large")
 
     shop.broken.add(0)
@@ -370,7 +363,7 @@ async def test_the_old_child_does_not_answer_for_another_job_type_with_its_key(s
     async def better() -> int:
         return 7
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1) if shop.broken else better.job(), key="k")
 
     shop.broken.add(1)
@@ -381,14 +374,14 @@ async def test_the_old_child_does_not_answer_for_another_job_type_with_its_key(s
 
 async def test_children_whose_steps_were_purged_start_again_only_after_a_second_requeue(shop: Shop) -> None:
     @shop.app.job("trip", queue=shop.child.queue)
-    async def trip(ctx: JobContext, n: int) -> int:
+    async def trip(ctx: StrictContext, n: int) -> int:
         paid = await ctx.call("pay", shop.child.job(n))
         await ctx.sleep("travel", 60)
         return paid
 
-    async def parent(ctx: JobContext) -> list[int] | None:
+    async def parent(ctx: StrictContext) -> list[int] | None:
         with suppress(CallFailed):
-            return await asyncio.gather(*(ctx.call(str(n), trip.job(n), key=f"trip-{n}") for n in (1, 2)))
+            return await ctx.gather(*(ctx.call(str(n), trip.job(n), key=f"trip-{n}") for n in (1, 2)))
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
         await h.advance(2 * 86_400)
@@ -407,8 +400,8 @@ async def test_a_repair_does_not_repeat_a_child_whose_output_had_no_room(shop: S
         shop.ran.append("large")
         return "x" * 60_000
 
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(*(ctx.call(name, large.job()) for name in "abcde"))
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.call(name, large.job()) for name in "abcde"))
 
     async with await shop.start(parent) as h:
         await h.advance(2 * 86_400 if is_purged else 0)
@@ -437,18 +430,18 @@ async def test_a_repair_keeps_the_order_of_children_that_have_failed_for_differe
 ) -> None:
     write = writer(shop)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         async def branch(version: int, steps: int, seconds: float) -> None:
             for number in range(steps):
                 await ctx.step(f"{version}-{number}", asyncio.sleep, seconds)
             await ctx.call(f"v{version}", write.job(version), order_key="row")
 
-        await asyncio.gather(branch(3, 1, 5), branch(2, 2, 2), branch(1, 3, 1))
+        await ctx.gather(branch(3, 1, 5), branch(2, 2, 2), branch(1, 3, 1))
 
-    async with await shop.start(parent, enqueue={"expires_in": 1_000}) as h:
+    async with await shop.start(parent, enqueue={"expires_in": 12}) as h:
         await h.advance(6)
         await h.cancel(h.jobs(state="Leased")[0].job_id)
-        await repaired(h, shop, JOB)
+        await repaired(h, shop, JOB, retry_failed=True)
         assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2, 3])
 
 
@@ -456,10 +449,12 @@ async def test_a_repair_keeps_the_order_of_children_that_have_failed_for_differe
 async def test_a_new_call_does_not_overtake_a_cancelled_one(shop: Shop, requeue_at: int) -> None:
     write = writer(shop)
 
-    async def parent(ctx: JobContext) -> None:
-        first = asyncio.create_task(ctx.call("v1", write.job(1), order_key="row"))
-        await ctx.wait_for("go", timeout=600)
-        await asyncio.gather(first, ctx.call("v2", write.job(2), order_key="row"))
+    async def parent(ctx: StrictContext) -> None:
+        async def second() -> None:
+            await ctx.wait_for("go", timeout=600)
+            await ctx.call("v2", write.job(2), order_key="row")
+
+        await ctx.gather(second(), ctx.call("v1", write.job(1), order_key="row"))
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
         await h.advance(6)
@@ -473,10 +468,8 @@ async def test_a_new_call_does_not_overtake_a_cancelled_one(shop: Shop, requeue_
 async def test_a_cancelled_child_with_an_order_key_that_has_lost_a_race_stays_cancelled(shop: Shop) -> None:
     write = writer(shop)
 
-    async def parent(ctx: JobContext) -> None:
-        slow = asyncio.create_task(ctx.call("slow", write.job(1), order_key="row"))
-        await asyncio.wait([slow, asyncio.create_task(ctx.sleep("nap", 2))], return_when="FIRST_COMPLETED")
-        slow.cancel()
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.race("first", slow=ctx.call("slow", write.job(1), order_key="row"), nap=ctx.sleep("nap", 2))
         await ctx.call("instead", write.job(2))
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
@@ -487,13 +480,13 @@ async def test_a_cancelled_child_with_an_order_key_that_has_lost_a_race_stays_ca
 async def test_a_try_that_began_after_its_output_is_not_waited_for(shop: Shop) -> None:
     write = writer(shop)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await asyncio.sleep(0.2)  # the child succeeds meanwhile
         await ctx.call("one", shop.child.job(1, seconds=0.1), key="b")
         await ctx.call("two", write.job(2), order_key="row")
 
     @shop.app.job("top")
-    async def top(ctx: JobContext) -> None:
+    async def top(ctx: StrictContext) -> None:
         await ctx.call("middle", middle.job(), key="m")
 
     middle = shop.app.job("middle")(parent)
@@ -514,19 +507,16 @@ async def test_a_try_that_began_after_its_output_is_not_waited_for(shop: Shop) -
 
 
 @pytest.mark.parametrize("width", [1, 2])
-@pytest.mark.parametrize("how", ["gather", "wait", "race"])
+@pytest.mark.parametrize("how", ["gather", "race"])
 async def test_no_code_goes_on_while_a_cancelled_child_is_still_stopping(
     shop: Shop, how: str, width: int
 ) -> None:
     write, after = writer(shop), []
 
-    async def parent(ctx: JobContext) -> None:
-        tasks = [asyncio.create_task(ctx.call(f"v{n}", write.job(n))) for n in range(width)]
-        await asyncio.sleep(0)
-        if how == "gather":
-            await asyncio.gather(*tasks, return_exceptions=True)
-        else:
-            await asyncio.wait(tasks, return_when="ALL_COMPLETED" if how == "wait" else "FIRST_COMPLETED")
+    async def parent(ctx: StrictContext) -> None:
+        calls = {f"v{n}": ctx.call(f"v{n}", write.job(n)) for n in range(width)}
+        with suppress(CallFailed):
+            await (ctx.gather(*calls.values()) if how == "gather" else ctx.race("first", **calls))
         after.append(bool(shop.ran))
 
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
@@ -538,17 +528,28 @@ async def test_no_code_goes_on_while_a_cancelled_child_is_still_stopping(
 
 async def test_a_second_repair_keeps_the_order_although_one_call_has_had_more_tries(shop: Shop) -> None:
     @shop.app.job("middle")
-    async def middle(ctx: JobContext) -> None:
-        await asyncio.gather(*(ctx.call(f"v{n}", shop.child.job(n, 10), order_key="row") for n in (1, 2, 3)))
+    async def middle(ctx: StrictContext) -> None:
+        def call(n: int):
+            return ctx.call(f"v{n}", shop.child.job(n, 10), order_key="row")
 
-    async def parent(ctx: JobContext) -> None:
+        async def later() -> None:
+            await ctx.wait_for("go", timeout=86_400)
+            await ctx.gather(call(2), call(3))
+
+        await ctx.gather(later(), call(1))
+
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("middle", middle.job(), key="m")
 
-    shop.broken.add(1)
     async with await shop.start(parent) as h:
+        await h.cancel("default/m")
         await h.run_until_idle()
         await h.requeue(JOB)
         await h.advance(2)
+        await h.signal_job("default/m", "go")
+        await h.advance(2)
         await h.cancel("default/m")
+        begun = [step.name for step in await h.steps("default/m") if step.kind == "Call"]
+        assert begun == ["call#1:v1", "call#2:v1", "call#1:v2", "call#1:v3"]
         await repaired(h, shop, JOB)
         assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2, 3])

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from contextlib import suppress
 
 import pytest
 from tests.handler.durable.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
-from tidelog import CallFailed, GiveUp, JobContext, Retry
+from tidelog import CallFailed, GiveUp, Retry, StrictContext
 from tidelog.testing import WorkerSettings
 from tidelog_events.commands import Claim
 
@@ -21,12 +20,10 @@ DAY = 86_400
 async def test_a_child_that_ends_after_its_caller_has_failed_is_not_lost(shop: Shop) -> None:
     """In Temporal, the parent hung after its reset: https://github.com/temporalio/temporal/issues/10639"""
 
-    async def parent(ctx: JobContext) -> int:
-        call = asyncio.create_task(ctx.call("one", shop.child.job(1, seconds=10)))
-        await ctx.sleep("nap", 1)
-        if shop.broken:
+    async def parent(ctx: StrictContext) -> int:
+        if shop.broken and ctx.attempt > 1:
             raise GiveUp("broken")
-        return await call
+        return (await ctx.gather(ctx.call("one", shop.child.job(1, seconds=10)), ctx.sleep("nap", 1)))[0]
 
     shop.broken.add(0)
     async with await shop.start(parent) as h:
@@ -40,20 +37,26 @@ async def test_a_child_that_ends_after_its_caller_has_failed_is_not_lost(shop: S
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
 
-async def test_a_failure_in_a_task_group_ends_the_caller_and_a_requeue_repairs_it(shop: Shop) -> None:
+async def test_failures_in_an_exception_group_end_the_caller_and_a_requeue_repairs_it(shop: Shop) -> None:
     """In Temporal, the exception group hid it: https://github.com/temporalio/sdk-python/issues/1020"""
 
-    async def parent(ctx: JobContext) -> list[int]:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(ctx.call(str(n), shop.child.job(n, seconds=n))) for n in (1, 30, 60)]
-        return [task.result() for task in tasks]
+    async def parent(ctx: StrictContext) -> list[int]:
+        async def result_of(n: int) -> int | CallFailed:
+            try:
+                return await ctx.call(str(n), shop.child.job(n, seconds=n))
+            except CallFailed as error:
+                return error
+
+        results = await ctx.gather(*map(result_of, (1, 30, 60)))
+        if errors := [each for each in results if isinstance(each, CallFailed)]:
+            raise ExceptionGroup("pages", errors)
+        return [*results]
 
     shop.broken |= {1, 30}
     async with await shop.start(parent) as h:
-        await h.advance(5)
-        assert (h.job(JOB).state, h.job(JOB).attempt) == ("DeadLettered", 2)
+        await h.advance(61)
+        assert h.job(JOB).state == "DeadLettered"
         assert "1 is broken" in h.job(JOB).terminal_cause
-        await h.run_until_idle()
         shop.broken.clear()
         shop.ran.clear()
         await h.requeue(JOB)
@@ -65,12 +68,11 @@ async def test_a_job_with_the_id_of_an_earlier_caller_has_its_own_child(shop: Sh
     """In Dapr, its child was dropped as a duplicate: https://github.com/dapr/dapr/pull/10400"""
     numbers = [1]
 
-    async def parent(ctx: JobContext) -> int:
-        call = asyncio.create_task(ctx.call("one", shop.child.job(numbers[0]), delay=100 * DAY))
-        await ctx.sleep("nap", 1)
-        if numbers[0] == 1:
+    async def parent(ctx: StrictContext) -> int:
+        if numbers[0] == 1 and ctx.attempt > 1:
             raise GiveUp("the first caller leaves its child behind")
-        return await call
+        call = ctx.call("one", shop.child.job(numbers[0]), delay=100 * DAY)
+        return (await ctx.gather(call, ctx.sleep("nap", 1)))[0]
 
     async with await shop.start(parent) as h:
         await h.advance(1)
@@ -91,7 +93,7 @@ async def test_a_huge_error_of_a_child_reaches_its_caller(shop: Shop) -> None:
     async def loud() -> None:
         raise GiveUp("€" * 1_000_000)  # the cut falls within a character
 
-    async def parent(ctx: JobContext) -> str | None:
+    async def parent(ctx: StrictContext) -> str | None:
         try:
             return await ctx.call("one", loud.job())
         except CallFailed as error:
@@ -106,9 +108,9 @@ async def test_a_huge_error_of_a_child_reaches_its_caller(shop: Shop) -> None:
 async def test_a_rate_limit_delays_children_and_drops_none(shop: Shop) -> None:
     """In Inngest, the caller of a rate-limited function hung: https://github.com/inngest/inngest/pull/1397"""
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         await ctx.sleep("start", 1)
-        return await asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(3)))
+        return await ctx.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(3)))
 
     async with await shop.start(parent) as h:
         await h.set_rate_limit(shop.child.queue, 1, per=60)
@@ -123,7 +125,7 @@ async def test_a_job_calls_itself_under_a_limit_of_one_for_its_key() -> None:
     shop = Shop()
 
     @shop.app.job("factorial")
-    async def factorial(ctx: JobContext, n: int) -> int:
+    async def factorial(ctx: StrictContext, n: int) -> int:
         return n * await ctx.call("rest", factorial.job(n - 1), concurrency_key="k") if n else 1
 
     async with await shop.start(lambda: None) as h:
@@ -145,7 +147,7 @@ async def test_a_child_that_never_returns_does_not_strand_its_caller(shop: Shop,
     async def stuck() -> None:
         await asyncio.sleep(DAY)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         try:
             await ctx.call("one", stuck.job())
         except CallFailed as error:
@@ -167,12 +169,14 @@ async def test_children_end_in_the_same_order_in_every_attempt(shop: Shop) -> No
     """
     orders = []
 
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         ends, results = [], []
-        calls = [asyncio.create_task(ctx.call(str(n), shop.child.job(n, seconds=n))) for n in (3, 1, 4, 2)]
-        for number, call in enumerate(asyncio.as_completed(calls)):
-            ends.append(await call)
-            results.append(await ctx.call(f"next-{number}", shop.child.job(ends[-1], seconds=10)))
+
+        async def branch(n: int) -> None:
+            ends.append(await ctx.call(str(n), shop.child.job(n, seconds=n)))
+            results.append(await ctx.call(f"next-{len(ends)}", shop.child.job(ends[-1], seconds=10)))
+
+        await ctx.gather(*map(branch, (3, 1, 4, 2)))
         orders.append(ends)
         await ctx.sleep("later", 60)
         return results
@@ -182,24 +186,18 @@ async def test_children_end_in_the_same_order_in_every_attempt(shop: Shop) -> No
         assert (h.job(JOB).output_value, orders) == ([100, 200, 300, 400], [[10, 20, 30, 40]] * 2)
 
 
-async def test_cancelling_the_task_of_a_call_logs_no_error(shop: Shop, caplog) -> None:
+async def test_a_call_that_loses_its_race_logs_no_error(shop: Shop, caplog) -> None:
     """Temporal logged errors of a shielded future: https://github.com/temporalio/sdk-python/issues/1504"""
 
-    async def parent(ctx: JobContext) -> str:
-        task = asyncio.create_task(ctx.call("one", shop.child.job(1, seconds=20)))
-        await ctx.sleep("nap", 5)
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
+    async def parent(ctx: StrictContext) -> str:
+        await ctx.race("first", one=ctx.call("one", shop.child.job(1, seconds=20)), nap=ctx.sleep("nap", 5))
         await ctx.sleep("later", 60)
         return "done"
 
     gc.collect()  # the futures of earlier tests
     caplog.clear()
     async with await shop.start(parent) as h:
-        await h.advance(10)
-        await h.cancel(children(h)[0].job_id)
         await h.run_until_idle()
-        assert h.job(JOB).output_value == "done"
+        assert (h.job(JOB).output_value, children(h)[0].state) == ("done", "Cancelled")
     gc.collect()  # asyncio logs an unretrieved exception when its future is freed
     assert caplog.messages == []

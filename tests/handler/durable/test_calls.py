@@ -7,11 +7,13 @@ import copy
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
+from hashlib import blake2b
 
 import pytest
 from pydantic import BaseModel, Field
 
-from tidelog import App, CallFailed, GiveUp, JobContext, Retry, Signal
+from tidelog import App, CallFailed, GiveUp, JobContext, Retry, Signal, Step, StepFailed, StrictContext
+from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness, WorkerSettings
 
 JOB = "default/a"
@@ -42,11 +44,14 @@ class Shop:
 
     async def start(self, handler, *, enqueue=None, **options) -> Harness:
         """A harness in which `JOB` has run as far as it can now."""
-        self.app.job("parent")(handler)
+        self.parent = self.app.job("parent")(handler)
         h = Harness(self.app, **options)
         await h.enqueue("parent", key="a", **enqueue or {})
         await h.run_due()
         return h
+
+    def deploy(self, handler, **options) -> None:
+        vars(self.parent).update(vars(App().job("parent", **options)(handler)))
 
 
 @pytest.fixture(params=["default", "elsewhere"])
@@ -74,18 +79,17 @@ async def test_one_slot_finishes_a_tree_three_deep() -> None:
         return path
 
     @app.job("twig")
-    def twig(ctx: JobContext, path: str) -> list[str]:
+    def twig(ctx: StrictContext, path: str) -> list[str]:
         return [ctx.call_blocking(side, leaf.job(path + side)) for side in "ab"]
 
     @app.job("branch")
-    async def branch(ctx: JobContext, path: str) -> list[list[str]]:
-        return await asyncio.gather(*(ctx.call(side, twig.job(path + side)) for side in "ab"))
+    async def branch(ctx: StrictContext, path: str) -> list[list[str]]:
+        return [*await ctx.gather(*(ctx.call(side, twig.job(path + side)) for side in "ab"))]
 
     @app.job("tree")
-    async def tree(ctx: JobContext) -> list[str]:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(ctx.call(side, branch.job(side))) for side in "ab"]
-        return [path for task in tasks for pair in task.result() for path in pair]
+    async def tree(ctx: StrictContext) -> list[str]:
+        branches = await ctx.gather(*(ctx.call(side, branch.job(side)) for side in "ab"))
+        return [path for twigs in branches for pair in twigs for path in pair]
 
     async with Harness(app, worker=ONE_SLOT) as h:
         await h.set_concurrency_limit("default", 1)
@@ -103,7 +107,7 @@ async def test_the_output_has_its_type_and_outlasts_the_child(shop: Shop) -> Non
     async def bill() -> tuple[Invoice, None]:
         return invoice, None
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         first = await ctx.call("invoice", bill.job(), key="bill")
         await ctx.sleep("month", 30 * 86_400)
         got.extend([first, await ctx.call("plain", "child", {"n": 1}, queue=bill.queue)])
@@ -126,7 +130,7 @@ async def test_an_output_that_would_arrive_changed_fails_the_child(value) -> Non
     async def wrong() -> dict:
         return value
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("wrong", wrong.job(), key="b")
 
     async with await shop.start(parent) as h:
@@ -149,7 +153,7 @@ async def test_so_does_one_that_keeps_the_format_of_a_sink() -> None:
     async def decide(is_approved: bool) -> Approved | Declined:
         return Approved(order=1) if is_approved else Declined(order=2)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         shop.ran.append(await ctx.call("first", decide.job(True)))
         shop.ran.append(await ctx.call("second", decide.job(False), key="b"))
 
@@ -159,27 +163,28 @@ async def test_so_does_one_that_keeps_the_format_of_a_sink() -> None:
 
 
 async def test_retries_of_the_caller_start_no_second_child(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
-        task = asyncio.create_task(ctx.call("one", shop.child.job(1, seconds=10)))
-        if ctx.counted_attempt <= 3:
-            await ctx.step(f"step-{ctx.counted_attempt}", lambda: None)
+    async def parent(ctx: StrictContext) -> int:
+        if ctx.attempt in (2, 3, 4):
             raise ConnectionError
-        return await task
+        one, _ = await ctx.gather(ctx.call("one", shop.child.job(1, seconds=10)), ctx.sleep("nap", 1))
+        return one
 
-    async with await shop.start(parent) as h:
+    async with await shop.start(parent, enqueue={"retry": Retry(delays=[1])}) as h:
+        await h.advance(9)
+        assert (len(h.failures), h.job(JOB).wait.kind, h.job(JOB).attempt) == (3, "Call", 5)
         await h.run_until_idle()
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
 
 async def test_a_child_that_waits_or_retries_does_not_wake_its_caller(shop: Shop) -> None:
     @shop.app.job("slow", queue=shop.child.queue)
-    async def slow(ctx: JobContext) -> str:
+    async def slow(ctx: StrictContext) -> str:
         await ctx.sleep("first", 60)
         if ctx.counted_attempt == 1:
             raise ConnectionError
         return await ctx.wait_for("go", str, timeout=3_600)
 
-    async def parent(ctx: JobContext) -> str:
+    async def parent(ctx: StrictContext) -> str:
         return await ctx.call("slow", slow.job(), key="b")
 
     async with await shop.start(parent) as h:
@@ -216,7 +221,7 @@ async def test_every_end_of_a_child_reaches_its_caller(shop: Shop, how: str, sta
     }.get(how, {})
     shop.broken.add(1)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.sleep("start", 1)
         name = "nothing" if how == "unknown" else "child"
         try:
@@ -242,7 +247,7 @@ async def test_every_end_of_a_child_reaches_its_caller(shop: Shop, how: str, sta
 async def test_an_uncaught_failure_dead_letters_the_callers_without_retries(shop: Shop) -> None:
     shop.broken.add(1)
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("one", shop.child.job(1), key="b")
 
     async with await shop.start(parent) as h:
@@ -254,21 +259,13 @@ async def test_an_uncaught_failure_dead_letters_the_callers_without_retries(shop
         )
 
 
-# Side by side
+# Concurrent calls
 
 
-@pytest.mark.parametrize("how", ["gather", "group", "wait"])
-async def test_two_hundred_children_wake_their_caller_once(shop: Shop, how: str) -> None:
-    async def parent(ctx: JobContext) -> list[int]:
+async def test_two_hundred_children_wake_their_caller_once(shop: Shop) -> None:
+    async def parent(ctx: StrictContext) -> tuple[int, ...]:
         calls = [ctx.call(f"page-{n}", shop.child.job(n, seconds=1 + n * 7 % 50)) for n in range(200)]
-        if how == "gather":
-            return await asyncio.gather(*calls)
-        if how == "group":
-            async with asyncio.TaskGroup() as group:
-                tasks = list(map(group.create_task, calls))
-        else:
-            await asyncio.wait(tasks := list(map(asyncio.create_task, calls)))
-        return [task.result() for task in tasks]
+        return await ctx.gather(*calls)
 
     async with await shop.start(parent, worker=WorkerSettings(concurrency=200)) as h:
         await h.advance(50)
@@ -276,12 +273,12 @@ async def test_two_hundred_children_wake_their_caller_once(shop: Shop, how: str)
 
 
 async def test_branches_go_on_one_by_one_and_share_a_wake_if_they_end_together(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> list[int]:
+    async def parent(ctx: StrictContext) -> list[int]:
         async def branch(n: int) -> int:
             first = await ctx.call(f"first-{n}", shop.child.job(n, seconds=1 if n else 100))
             return await ctx.call(f"second-{n}", shop.child.job(first + 1_000))
 
-        return await asyncio.gather(*map(branch, range(100)))
+        return await ctx.gather(*map(branch, range(100)))
 
     async with await shop.start(parent, worker=WorkerSettings(concurrency=200)) as h:
         await h.advance(2)
@@ -291,29 +288,33 @@ async def test_branches_go_on_one_by_one_and_share_a_wake_if_they_end_together(s
         assert h.job(JOB).attempt < 10
 
 
-async def test_one_failure_ends_a_gather_while_the_others_run(shop: Shop) -> None:
+async def test_one_failure_ends_a_gather_once_the_others_have_ended(shop: Shop) -> None:
     shop.broken.add(0)
 
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n * 60)) for n in range(3)))
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n * 60)) for n in range(3)))
 
     async with await shop.start(parent) as h:
         await h.advance(2)
-        assert [job.state for job in (h.job(JOB), *children(h))] == ["DeadLettered"] * 2 + ["Leased"] * 2
+        assert h.job(JOB).state == "Scheduled"
+        assert [job.state for job in children(h)] == ["DeadLettered", "Leased", "Leased"]
+        await h.advance(118)
+        assert h.job(JOB).state == "DeadLettered"
+        assert [job.state for job in children(h)] == ["DeadLettered", "Succeeded", "Succeeded"]
 
 
 @pytest.mark.parametrize(("seconds", "signal_at", "first"), [(5, 8, "call"), (20, 8, "go"), (20, 15, "nap")])
 async def test_a_race_has_the_same_winner_in_every_attempt(shop: Shop, seconds, signal_at, first) -> None:
     winners = []
 
-    async def parent(ctx: JobContext) -> None:
-        tasks = {
-            asyncio.create_task(ctx.sleep("nap", 10)): "nap",
-            asyncio.create_task(ctx.wait_for("go", timeout=99)): "go",
-            asyncio.create_task(ctx.call("call", shop.child.job(1, seconds))): "call",
-        }
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        winners.extend(tasks[task] for task in done)
+    async def parent(ctx: StrictContext) -> None:
+        winner, _ = await ctx.race(
+            "first",
+            nap=ctx.sleep("nap", 10),
+            go=ctx.wait_for("go", timeout=99),
+            call=ctx.call("call", shop.child.job(1, seconds)),
+        )
+        winners.append(winner)
         await ctx.sleep("later", 60)
 
     async with await shop.start(parent) as h:
@@ -325,8 +326,8 @@ async def test_a_race_has_the_same_winner_in_every_attempt(shop: Shop, seconds, 
 
 
 async def test_a_child_runs_beside_a_slow_step_and_may_end_before_the_wait(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> list[object]:
-        return await asyncio.gather(
+    async def parent(ctx: StrictContext) -> list[object]:
+        return await ctx.gather(
             ctx.call("one", shop.child.job(1, seconds=30)), ctx.step("slow", asyncio.sleep, 40)
         )
 
@@ -335,19 +336,15 @@ async def test_a_child_runs_beside_a_slow_step_and_may_end_before_the_wait(shop:
         assert (h.job(JOB).output_value, h.job(JOB).attempt) == ([10, None], 1)
 
 
-@pytest.mark.parametrize("how", ["timeout", "wait_for"])
-async def test_a_timeout_that_has_interrupted_a_call_does_so_in_every_attempt(shop: Shop, how: str) -> None:
-    async def parent(ctx: JobContext) -> list[object]:
+async def test_a_timeout_that_has_interrupted_a_call_does_so_in_every_attempt(shop: Shop) -> None:
+    async def parent(ctx: StrictContext) -> list[object]:
         async def price() -> object:
             try:
-                if how == "wait_for":
-                    return await asyncio.wait_for(ctx.call("live", shop.child.job(1, seconds=20)), 3)
-                async with asyncio.timeout(3):
-                    return await ctx.call("live", shop.child.job(1, seconds=20))
-            except TimeoutError:
-                return "default"
+                return await ctx.call("live", shop.child.job(1, seconds=20), timeout=3)
+            except CallFailed as error:
+                return "default" if error.timed_out else "failed"
 
-        found, _ = await asyncio.gather(price(), ctx.step("slow", asyncio.sleep, 10))
+        found, _ = await ctx.gather(price(), ctx.step("slow", asyncio.sleep, 10))
         shipped = await ctx.step("ship", lambda: found)
         await ctx.sleep("later", 60)
         return [found, shipped]
@@ -358,13 +355,21 @@ async def test_a_timeout_that_has_interrupted_a_call_does_so_in_every_attempt(sh
 
 
 async def test_children_outlive_a_caller_that_succeeds(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         calls = [ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (9, 1)]
-        return await next(asyncio.as_completed(calls))
+        return sum(await ctx.gather(*calls))
+
+    async def without_the_slow_call(ctx: StrictContext) -> int:
+        return await ctx.call("1", shop.child.job(1, seconds=1))
 
     async with await shop.start(parent) as h:
+        shop.deploy(without_the_slow_call, version=2, removed_steps=["9"])
+        await h.advance(2)
+        await h.reschedule(JOB, delay=0)
+        await h.run_due()
+        assert (h.job(JOB).output_value, [job.state for job in children(h)]) == (10, ["Leased", "Succeeded"])
         await h.run_until_idle()
-        assert (h.job(JOB).output_value, [job.state for job in children(h)]) == (10, ["Succeeded"] * 2)
+        assert [job.state for job in children(h)] == ["Succeeded"] * 2
 
 
 # Cancellation
@@ -373,16 +378,16 @@ async def test_children_outlive_a_caller_that_succeeds(shop: Shop) -> None:
 @pytest.mark.parametrize("how", ["waits", "runs", "deadline"])
 async def test_the_end_of_a_caller_cancels_the_whole_tree(shop: Shop, how: str) -> None:
     @shop.app.job("middle")
-    async def middle(ctx: JobContext) -> None:
-        await asyncio.gather(
+    async def middle(ctx: StrictContext) -> None:
+        await ctx.gather(
             ctx.call("done", shop.child.job(1)),
             ctx.call("runs", shop.child.job(2, seconds=50)),
             ctx.call("waits", shop.child.job(3), delay=50),
         )
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         busy = ctx.step("busy", asyncio.sleep, 50 if how == "runs" else 0)
-        await asyncio.gather(ctx.call("middle", middle.job(), key="b"), busy)
+        await ctx.gather(ctx.call("middle", middle.job(), key="b"), busy)
 
     async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
         if how != "deadline":
@@ -394,19 +399,21 @@ async def test_the_end_of_a_caller_cancels_the_whole_tree(shop: Shop, how: str) 
 
 
 async def test_no_child_outlives_the_deadline_of_a_caller_that_has_failed_before_it(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(ctx.call("one", shop.child.job(1), delay=60), ctx.step("fails", lambda: 1 / 0))
+    async def parent(ctx: StrictContext) -> None:
+        if ctx.attempt > 1:
+            raise ConnectionError
+        await ctx.gather(ctx.call("one", shop.child.job(1), delay=60), ctx.sleep("nap", 1))
 
     async with await shop.start(parent, enqueue={"expires_in": 20, "retry": Retry(delays=[30])}) as h:
         await h.run_until_idle()
+        assert [type(failure.error) for failure in h.failures] == [ConnectionError]
         assert (h.job(JOB).state, children(h)[0].state, shop.ran) == ("DeadLettered", "Cancelled", [])
 
 
 async def test_a_child_that_starts_after_the_request_to_cancel_is_cancelled(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
-        task = asyncio.create_task(ctx.call("one", shop.child.job(1), delay=5))
-        await ctx.client.cancel(ctx.job_id)
-        await task
+    async def parent(ctx: StrictContext) -> None:
+        await ctx.client.cancel(ctx.job_id)  # the worker learns of it only with its next heartbeat
+        await ctx.call("one", shop.child.job(1), delay=5)
 
     async with await shop.start(parent) as h:
         await h.run_until_idle()
@@ -416,7 +423,7 @@ async def test_a_child_that_starts_after_the_request_to_cancel_is_cancelled(shop
 async def test_a_caller_is_not_replaced() -> None:
     shop = Shop()
 
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1, seconds=5))
 
     async with await shop.start(parent, enqueue={"unique_key": "u"}) as h:
@@ -429,7 +436,7 @@ async def test_a_caller_is_not_replaced() -> None:
 
 
 async def refusal(shop: Shop, handler, **options) -> str:
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         try:
             await handler(ctx)
         except Exception:  # noqa: BLE001  a refusal must hold anyway
@@ -445,7 +452,7 @@ async def test_a_child_cannot_have_the_order_key_of_a_job_above_it() -> None:
     shop = Shop()
 
     @shop.app.job("middle", queue="elsewhere")
-    async def middle(ctx: JobContext) -> None:
+    async def middle(ctx: StrictContext) -> None:
         await ctx.call("other queue", shop.child.job(1), queue="elsewhere", order_key="k")
         await ctx.call("same queue", shop.child.job(2), order_key="k")
 
@@ -458,7 +465,7 @@ async def test_the_depth_has_a_bound() -> None:
     shop = Shop()
 
     @shop.app.job("deeper")
-    async def deeper(ctx: JobContext, depth: int) -> None:
+    async def deeper(ctx: StrictContext, depth: int) -> None:
         shop.ran.append(depth)
         await ctx.call("deeper", deeper.job(depth + 1))
 
@@ -469,11 +476,12 @@ async def test_the_depth_has_a_bound() -> None:
 async def test_the_number_of_calls_has_a_bound() -> None:
     shop = Shop()
 
-    def calls(ctx: JobContext):
-        return asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(501)))
+    async def calls(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(500)))
+        await ctx.call("500", shop.child.job(500))
 
     assert (
-        "'500' is refused: a job has room for the records of 1000 steps, and this one has 500."
+        "'500' cannot be stored: a job has room for the records of 1000 steps, and this one has 1000."
         in await refusal(shop, calls)
     )
     assert len(shop.ran) == 500
@@ -484,7 +492,7 @@ async def test_an_output_without_room_is_not_taken_for_a_failed_child(shop: Shop
     async def large() -> str:
         return "x" * 60_000
 
-    cause = await refusal(shop, lambda ctx: asyncio.gather(*(ctx.call(n, large.job()) for n in "abcde")))
+    cause = await refusal(shop, lambda ctx: ctx.gather(*(ctx.call(n, large.job()) for n in "abcde")))
     assert "The call 'e' gets no result from" in cause
     assert "at most 262144 are allowed" in cause
 
@@ -499,7 +507,7 @@ async def test_nor_is_a_child_that_has_done_its_work_but_cannot_store_its_output
 
 
 async def test_nor_is_a_job_that_has_the_id_of_the_child(shop: Shop) -> None:
-    async def twice(ctx: JobContext) -> None:
+    async def twice(ctx: StrictContext) -> None:
         for name in "ab":
             await ctx.call(name, shop.child.job(1), key="card")
 
@@ -509,11 +517,11 @@ async def test_nor_is_a_job_that_has_the_id_of_the_child(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("misuse", "message"),
     [
-        (lambda ctx, job: ctx.call("x" * 191, job), "more than 190 characters"),
+        (lambda ctx, job: ctx.call("x" * 189, job), "more than 188 characters"),
         (lambda ctx, job: ctx.call("a", job, parents=[JOB]), "'parents' is not an option of ctx.call"),
-        (lambda ctx, job: asyncio.gather(ctx.call("a", job), ctx.call("a", job)), "used twice"),
+        (lambda ctx, job: ctx.gather(ctx.call("a", job), ctx.call("a", job)), "used twice"),
         (lambda ctx, job: ctx.call("a", copy.deepcopy(job)), "has lost the type of its output"),
-        (lambda ctx, job: ctx.step("a", lambda: ctx.call("b", job)), "ctx.call cannot be used in the step"),
+        (lambda ctx, job: ctx.step("a", lambda: ctx.call("b", job)), "'b' cannot be used in the step 'a'"),
     ],
 )
 async def test_misuse_dead_letters_the_job(misuse, message: str) -> None:
@@ -525,7 +533,7 @@ async def test_a_failed_call_cannot_be_repeated_under_its_name() -> None:
     shop = Shop()
     shop.broken.add(1)
 
-    async def again(ctx: JobContext) -> None:
+    async def again(ctx: StrictContext) -> None:
         try:
             await ctx.call("one", shop.child.job(1))
         except CallFailed:
@@ -538,12 +546,12 @@ async def test_a_failed_call_cannot_be_repeated_under_its_name() -> None:
 async def test_a_deploy_cannot_turn_a_step_into_a_call_under_its_name_or_back(was_call: bool) -> None:
     shop = Shop()
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         if (ctx.attempt == 1) == was_call:
-            await asyncio.gather(ctx.call("card", shop.child.job(1, seconds=60)), ctx.sleep("nap", 1))
+            await ctx.gather(ctx.call("card", shop.child.job(1, seconds=60)), ctx.sleep("nap", 1))
         else:
-            with suppress(ZeroDivisionError):
-                await ctx.step("card", lambda: shop.ran.append("step") or 1 / 0)
+            with suppress(StepFailed):
+                await ctx.step(Step("card", retry=Retry(1)), lambda: shop.ran.append("step") or 1 / 0)
             await ctx.sleep("nap", 1)
 
     async with await shop.start(parent) as h:
@@ -553,7 +561,7 @@ async def test_a_deploy_cannot_turn_a_step_into_a_call_under_its_name_or_back(wa
 
 
 async def test_a_signal_is_not_taken_for_the_output(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> int:
+    async def parent(ctx: StrictContext) -> int:
         return await ctx.call("one", shop.child.job(1, seconds=5))
 
     async with await shop.start(parent) as h:
@@ -568,7 +576,7 @@ async def test_a_signal_is_not_taken_for_the_output(shop: Shop) -> None:
 async def test_a_child_has_its_options_and_the_trace(shop: Shop) -> None:
     trace = f"00-{'a' * 32}-{'b' * 16}-01"
 
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("one", shop.child.job(1), priority="high", tags=["t"], concurrency_key="c")
         await ctx.call("two", shop.child.job(2), trace_context="")
 
@@ -596,7 +604,7 @@ async def test_waiting_with_the_client_warns_once(caplog) -> None:
 
 
 async def test_a_caller_whose_child_waits_for_its_signal_is_idle(shop: Shop) -> None:
-    async def parent(ctx: JobContext) -> None:
+    async def parent(ctx: StrictContext) -> None:
         await ctx.call("one", shop.child.job(1), signal=Signal("go"))
 
     async with await shop.start(parent) as h:
@@ -605,21 +613,47 @@ async def test_a_caller_whose_child_waits_for_its_signal_is_idle(shop: Shop) -> 
         assert (h.now, h.job(JOB).state) == (before, "Scheduled")
 
 
-@pytest.mark.parametrize(
-    "collect", [lambda tasks: tasks, asyncio.as_completed], ids=["in turn", "as_completed"]
-)
-async def test_a_semaphore_limits_the_children_that_run_at_once(shop: Shop, collect) -> None:
-    async def parent(ctx: JobContext) -> int:
-        places = asyncio.Semaphore(3)
+@pytest.mark.parametrize("is_bare", [True, False], ids=["begun by the engine", "begun by the worker"])
+async def test_a_gather_limits_the_children_that_run_at_once(shop: Shop, is_bare: bool) -> None:
+    async def parent(ctx: StrictContext) -> int:
+        def call(n: int):
+            return ctx.call(f"child-{n}", shop.child.job(n, seconds=1 + n % 5))
 
-        async def one(n: int) -> int:
-            async with places:
-                return await ctx.call(f"child-{n}", shop.child.job(n, seconds=1 + n % 5))
+        async def branch(n: int) -> int:
+            return await call(n)
 
-        return sum([await each for each in collect([asyncio.create_task(one(n)) for n in range(20)])])
+        return sum(await ctx.gather(*map(call if is_bare else branch, range(20)), limit=3))
 
     async with await shop.start(parent) as h:
         await h.advance(100)
         assert h.job(JOB).output_value == 1900
         spans = [(job.enqueued_at, job.terminal_at) for job in children(h)]
         assert max(sum(start <= at < end for start, end in spans) for at, _ in spans) == 3
+
+
+@pytest.mark.parametrize("encryption", [None, Encryption(Keys({"1": bytes(32)}))], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("change", [None, "other arguments", "the job type 'other'"])
+async def test_a_call_that_a_new_version_has_changed_gets_one_warning(change, encryption, caplog) -> None:
+    shop = Shop(encryption=encryption)
+    other = shop.app.job("other")(shop.child.function)
+
+    def release(job, numbers):
+        async def parent(ctx: StrictContext) -> tuple[int, ...]:
+            outputs = await ctx.gather(
+                *(ctx.call(f"invoice-{at}", job.job(n)) for at, n in enumerate(numbers))
+            )
+            await ctx.sleep("later", 60)
+            return outputs
+
+        return parent
+
+    async with await shop.start(release(shop.child, [1, 2])) as h:
+        job = other if change == "the job type 'other'" else shop.child
+        shop.deploy(release(job, [2, 1] if change == "other arguments" else [1, 2]), version=2)
+        await h.run_until_idle()
+        h.assert_output(JOB, [10, 20])
+        digests = {event.child.digest for event in h.transitions() if getattr(event, "kind", None) == "Call"}
+    expected = f"Job {JOB} (parent): the call 'invoice-0' now has {change}, but gets the output of its first"
+    assert [each[: len(expected)] for each in caplog.messages] == [expected] * bool(change)
+    unkeyed = {blake2b(shop.child.job(n).payload, digest_size=4).hexdigest() for n in (1, 2)}
+    assert ({digest[4:] for digest in digests} == unkeyed) is (encryption is None)

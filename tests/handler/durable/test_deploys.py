@@ -66,11 +66,16 @@ async def test_a_branch_may_lose_at_a_new_step_after_its_past(shop):
     assert ((await shop.finish()).output_value, shop.effects) == ("withdrawn", ["charge", "refund"])
 
 
-@pytest.mark.parametrize("removed", [[], ["audit"]])
-async def test_a_branch_may_lose_at_its_old_wait_after_a_step_was_removed(shop, removed):
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_a_branch_may_lose_at_its_old_wait_once_a_step_is_declared_removed(shop, is_declared):
     h = await shop.start(order(shop, after=["audit"]))
-    shop.deploy(order(shop), version=2, removed_steps=removed)
     await h.signal_job(JOB, "withdrawal")
+    if not is_declared:
+        shop.deploy(order(shop), version=2)
+        assert "the step 'audit'" in (await shop.finish()).terminal_cause
+        assert shop.effects == ["charge", "audit"]
+        await h.requeue(JOB)
+    shop.deploy(order(shop), version=2, removed_steps=["audit"])
     assert ((await shop.finish()).output_value, shop.effects) == ("withdrawn", ["charge", "audit", "refund"])
 
 
@@ -152,7 +157,7 @@ async def test_a_saga_that_a_bug_has_undone_does_not_succeed_after_the_fix(shop,
     shop.deploy(trip(shop, "city", has_hotel=has_hotel)[kind], version=2)
     job = await shop.requeue()
     assert (job.state, shop.effects) == ("DeadLettered", ["flight", "cancel", "unlock"])
-    assert "'cancel-flight' because of an exception" in job.terminal_cause
+    assert "without having met the step 'cancel-flight'" in job.terminal_cause
 
     again = await shop.h.rerun(JOB)
     await shop.finish()
@@ -178,8 +183,8 @@ async def test_a_signal_for_an_undone_saga_does_not_let_it_go_on(shop):
     assert ((await shop.requeue()).state, shop.effects) == ("DeadLettered", ["flight", "cancel"])
 
 
-@pytest.mark.parametrize(("removed", "effects"), [([], ["inn"]), (["hotel"], [])])
-async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_step(shop, removed, effects):
+@pytest.mark.parametrize(("removed", "unmet"), [([], "hotel"), (["hotel"], "cancel-flight")])
+async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_step(shop, removed, unmet):
     def release(hotel):
         async def handler(ctx: StrictContext):
             with suppress(SignalTimeout):
@@ -197,8 +202,8 @@ async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_
     shop.broken = {"hotel"}
     await shop.start(release("hotel"))
     shop.deploy(release("inn"), version=2, removed_steps=removed)
-    assert "'cancel-flight' because of an exception" in (await shop.finish()).terminal_cause
-    assert shop.effects[3:] == effects
+    assert f"begins 'inn' without having met the step {unmet!r}" in (await shop.finish()).terminal_cause
+    assert shop.effects == ["flight", "hotel!", "cancel"]
 
 
 async def test_an_undone_saga_that_has_gone_on_does_not_succeed_with_a_renamed_step(shop):
@@ -217,20 +222,31 @@ async def test_an_undone_saga_that_has_gone_on_does_not_succeed_with_a_renamed_s
     shop.broken = {"hotel"}
     await shop.start(release("hotel"))
     shop.deploy(release("inn"), version=2)
-    assert "'cancel-flight' because of an exception" in (await shop.finish()).terminal_cause
+    assert "begins 'inn' without having met the step 'hotel'" in (await shop.finish()).terminal_cause
+    assert shop.effects == ["flight", "hotel!", "cancel", "notify"]
 
 
-async def test_a_step_may_be_added_to_each_of_several_branches_with_fallbacks(shop):
-    def release(version):
+async def assert_stops_until_older_jobs_skip(shop, release):
+    """`release(since)` has new steps for the jobs that began with version `since` or a later one."""
+    effects = list(shop.effects)
+    shop.deploy(release(since=1), version=2)
+    assert "`ctx.first_version`" in (await shop.finish()).terminal_cause
+    assert shop.effects == effects
+    shop.deploy(release(since=2), version=2)
+    assert ((await shop.requeue()).state, shop.effects) == ("Succeeded", effects)
+
+
+async def test_older_jobs_must_skip_new_steps_in_several_branches_with_fallbacks(shop):
+    def release(since):
         async def handler(ctx: StrictContext):
             async def pay(who, seconds, check_seconds):
-                if version == 2:
+                if ctx.first_version >= since:
                     await ctx.step(f"check-{who}", shop.do, "check", check_seconds)
                 try:
                     await ctx.step(Step(f"card-{who}", retry=ONCE), shop.do, who, seconds)
                 except StepFailed:
                     await ctx.step(f"invoice-{who}", shop.do, "invoice", 2)
-                if version == 2:
+                if ctx.first_version >= since:
                     await ctx.step(f"thanks-{who}", shop.do, "thanks")
 
             await ctx.gather(pay("ann", 1, 50), pay("bob", 2, 1), pay("cy", 9, 1))
@@ -239,18 +255,17 @@ async def test_a_step_may_be_added_to_each_of_several_branches_with_fallbacks(sh
         return handler
 
     shop.broken = {"ann"}
-    h = await shop.start(release(1))
+    h = await shop.start(release(since=2))
     await h.advance(20)
-    shop.deploy(release(2), version=2)
-    assert (await shop.finish()).state == "Succeeded"
+    await assert_stops_until_older_jobs_skip(shop, release)
 
 
-async def test_a_step_may_be_added_before_an_except_block_that_the_job_has_passed(shop):
-    def release(*new):
+async def test_older_jobs_must_skip_a_new_step_before_an_except_block_that_they_have_passed(shop):
+    def release(since):
         async def handler(ctx: StrictContext):
             await ctx.step("charge", shop.do, "charge")
-            for name in new:
-                await ctx.step(name, shop.do, name)
+            if ctx.first_version >= since:
+                await ctx.step("log", shop.do, "log")
             try:
                 int("no number")
             except ValueError:
@@ -259,9 +274,9 @@ async def test_a_step_may_be_added_before_an_except_block_that_the_job_has_passe
 
         return handler
 
-    await shop.start(release())
-    shop.deploy(release("log"), version=2)
-    assert ((await shop.finish()).state, shop.effects) == ("Succeeded", ["charge", "look-up", "log"])
+    await shop.start(release(since=2))
+    await assert_stops_until_older_jobs_skip(shop, release)
+    assert shop.effects == ["charge", "look-up"]
 
 
 async def test_retry_failed_with_a_higher_version_need_not_reach_a_clean_up_before_its_race_ends(shop):
@@ -305,11 +320,11 @@ async def test_a_refunded_loser_does_not_go_on_when_its_race_is_removed(shop):
 
 
 @pytest.mark.parametrize("place", ["start", "before the failure", "end of the winner"])
-async def test_a_step_may_be_added_before_a_fallback_or_a_clean_up(shop, place):
-    def release(version):
+async def test_older_jobs_must_skip_a_new_step_before_a_fallback_or_a_clean_up(shop, place):
+    def release(since):
         async def handler(ctx: StrictContext):
             async def add(here):
-                if version == 2 and here == place:
+                if ctx.first_version >= since and here == place:
                     await ctx.step("new", shop.do, "new")
 
             async def pay():
@@ -327,15 +342,14 @@ async def test_a_step_may_be_added_before_a_fallback_or_a_clean_up(shop, place):
         return handler
 
     shop.broken = {"card"}
-    h = await shop.start(release(1))
+    h = await shop.start(release(since=2))
     await h.advance(10)
-    shop.deploy(release(2), version=2)
-    assert (await shop.finish()).state == "Succeeded"
-    assert shop.effects == ["charge", "card!", "invoice", "refund", "new"]
+    await assert_stops_until_older_jobs_skip(shop, release)
+    assert shop.effects == ["charge", "card!", "invoice", "refund"]
 
 
 @pytest.mark.parametrize("cause", ["failure", "timeout", "own"])
-async def test_a_step_of_an_except_block_may_be_removed_while_jobs_wait(shop, caplog, cause):
+async def test_a_removed_step_of_an_except_block_must_be_declared_like_any_other(shop, cause):
     def release(tells):
         async def handler(ctx: StrictContext):
             try:
@@ -357,21 +371,20 @@ async def test_a_step_of_an_except_block_may_be_removed_while_jobs_wait(shop, ca
     h = await shop.start(release(tells=True))
     shop.deploy(release(tells=False), version=2)
     await h.signal_job(JOB, "paid")
-    assert ((await shop.finish()).state, shop.effects[-2:]) == ("Succeeded", ["tell", "ship"])
-    assert "without having met the step 'tell-support'" in caplog.text
+    assert "without having met the step 'tell-support'" in (await shop.finish()).terminal_cause
+    assert shop.effects[-1] == "tell"
+    shop.deploy(release(tells=False), version=2, removed_steps=["tell-support"])
+    assert ((await shop.requeue()).state, shop.effects[-2:]) == ("Succeeded", ["tell", "ship"])
 
 
-@pytest.mark.parametrize("first", ["step", "sleep", "signal", "lenient"])
+@pytest.mark.parametrize("first", ["step", "sleep", "signal"])
 async def test_the_first_version_stays_until_a_fresh_requeue(shop, first):
     seen = []
 
     async def begin(ctx):
-        if first in ("step", "lenient"):
+        if first == "step":
             await ctx.step("a", str)
         await (ctx.sleep("b", 10) if first == "sleep" else ctx.wait_for("b", timeout=10))
-
-    async def lenient(ctx: JobContext):
-        await begin(ctx)
 
     async def handler(ctx: StrictContext):
         seen.append(ctx.first_version)
@@ -380,11 +393,11 @@ async def test_the_first_version_stays_until_a_fresh_requeue(shop, first):
         await ctx.step(Step("fails", retry=ONCE), shop.do, "fails")
 
     shop.broken = {"fails"}
-    await (shop.start(lenient) if first == "lenient" else shop.start(handler, version=3))
+    await shop.start(handler, version=3)
     shop.deploy(handler, version=5)
     await shop.finish()
     await shop.requeue()
-    assert set(seen) == {0 if first == "lenient" else 3}
+    assert set(seen) == {3}
     seen.clear()
     await shop.requeue(fresh=True)
     assert set(seen) == {5}

@@ -47,15 +47,14 @@ def work_in(records):
 
 
 @pytest.mark.parametrize("change", ["add", "add for new jobs", "remove", "remove and declare"])
-@pytest.mark.parametrize("edition", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_a_deploy_forgets_nothing_or_stops_the_job(change, edition):
+async def test_a_deploy_forgets_nothing_or_stops_the_job(change):
     seen = Counter()
     for seed in range(2 * SEEDS):
         rng = random.Random(f"{change} {seed}")  # noqa: S311
         short = generate(rng, None)
         long = with_extra_step(short, rng, since=2 * (change == "add for new jobs"))
         old, new = (short, long) if change.startswith("add") else (long, short)
-        world = World(old, replay=False, edition=edition, shares_results=change == "add for new jobs")
+        world = World(old, replay=False, shares_results=change == "add for new jobs")
         with world.named(seed):
             async with world.h:
                 await start_job(world, rng)
@@ -73,19 +72,18 @@ async def test_a_deploy_forgets_nothing_or_stops_the_job(change, edition):
             assert job.state.is_terminal
             if is_stopped and change != "remove":
                 assert change == "add"
-                assert edition == 2 or f"at {EXTRA!r}, before it has met" in job.terminal_cause
+                assert repr(EXTRA) in job.terminal_cause
         seen["stopped" if is_stopped else job.state] += 1
     assert seen["Succeeded"] >= SEEDS / 2
 
 
 @pytest.mark.parametrize("option", ["plain", "retry_failed", "from_step", "fresh"])
-@pytest.mark.parametrize("edition", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option, edition):
+async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option):
     seen = Counter()
     for seed in range(2 * SEEDS):
         rng = random.Random(f"{option} {seed}")  # noqa: S311
         [(_, body, _), *rest] = generate(rng, None)
-        world = World(program := [*body, *rest], replay=False, shares_results=False, edition=edition)
+        world = World(program := [*body, *rest], replay=False, shares_results=False)
         with world.named(seed):
             async with world.h:
                 await start_job(world, rng)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tidelog import App, JobContext, Schedule
+from tidelog import App, Schedule, StrictContext
 from tidelog.testing import Harness
 
 app = App()
 
 
 @app.job("remind")
-async def remind(ctx: JobContext) -> None:
+async def remind(ctx: StrictContext) -> None:
     await ctx.step("render", str, "your cart")
     await ctx.sleep("an hour", 3_600)
 

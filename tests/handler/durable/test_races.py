@@ -164,8 +164,8 @@ async def test_retry_failed_does_not_revive_a_loser_that_has_cleaned_up(shop):
     assert (await shop.requeue(retry_failed=True)).output_value == ["a", "a"]
 
 
-@pytest.mark.parametrize("new", [[], ["log"]])
-async def test_a_caught_failure_stays_the_winner_in_a_new_version(shop, new):
+@pytest.mark.parametrize(("new", "output"), [([], "failed"), (["log"], None)])
+async def test_a_caught_failure_does_not_lose_its_race_in_a_new_version(shop, new, output):
     def release(*steps):
         async def handler(ctx: StrictContext):
             async def work():
@@ -184,4 +184,9 @@ async def test_a_caught_failure_stays_the_winner_in_a_new_version(shop, new):
     h = await shop.start(release("pack"))
     shop.deploy(release(*new, "pack"), version=2)
     await h.signal_job(JOB, "withdrawal")
-    assert ((await shop.finish()).output_value, shop.effects) == ("failed", ["pack!", *new])
+    job = await shop.finish()
+    assert (job.output_value, shop.effects) == (output, ["pack!"])
+    if new:
+        assert "begins 'log' without having met the step 'pack'" in job.terminal_cause
+        shop.deploy(release("pack"), version=3)
+        assert ((await shop.requeue()).output_value, shop.effects) == ("failed", ["pack!"])

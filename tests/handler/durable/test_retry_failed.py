@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from tests.handler.durable.test_steps import JOB, recorded, started
 
-from tidelog import App, CallFailed, GiveUp, JobContext
+from tidelog import App, CallFailed, GiveUp, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 
@@ -20,9 +20,9 @@ async def test_a_loop_sends_only_its_missing_letters(encryption) -> None:
             raise ConnectionError(to)
         sent.append(to)
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         for to in ("ann", "bob", "cy", "dan", "eve"):
-            with suppress(ConnectionError):
+            with suppress(StepFailed):
                 await ctx.step(to, send, to)
         if len(sent) < 5:
             raise GiveUp
@@ -46,7 +46,7 @@ async def test_a_call_whose_failure_was_caught_gets_its_next_try() -> None:
         if len(tries) == 1:
             raise GiveUp
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         with suppress(CallFailed):
             await ctx.call("ship", ship.job())
         await ctx.step("note", notes.append, "noted")

@@ -86,15 +86,15 @@ def with_steps(shop, *names, argument="x"):
 
 
 @pytest.mark.parametrize(
-    ("names", "argument", "message", "effects"),
+    ("names", "argument", "message", "removed"),
     [
-        (["new", "a"], "x", "begins 'new' without having met the recorded step 'a'", ["new"]),
-        ([], "x", "has returned without having met the recorded step 'a'", []),
+        (["new", "a"], "x", "begins 'new' without having met the recorded step 'a'", []),
+        ([], "x", "has returned without having met the recorded step 'a'", ["a"]),
         (["a"], "y", "The call 'call' has begun before, and now has other arguments", []),
     ],
 )
-async def test_changed_code_stops_the_job_until_the_version_is_higher(
-    shop, names, argument, message, effects
+async def test_changed_code_stops_the_job_until_a_higher_version_declares_the_change(
+    shop, names, argument, message, removed
 ):
     await shop.start(with_steps(shop, "a"))
     shop.effects.clear()
@@ -103,8 +103,15 @@ async def test_changed_code_stops_the_job_until_the_version_is_higher(
     assert (job.state, shop.effects) == ("DeadLettered", [])
     assert message in job.terminal_cause
     assert "raise the `version`" in job.terminal_cause
-    shop.deploy(changed, version=2)
-    assert ((await shop.requeue()).state, shop.effects) == ("Succeeded", effects)
+    if names != ["a"]:
+        shop.deploy(changed, version=2)
+        assert ((await shop.requeue()).state, shop.effects) == ("DeadLettered", [])
+
+    async def guarded(ctx: StrictContext):
+        await (changed if ctx.first_version >= 2 else with_steps(shop, "a"))(ctx)
+
+    shop.deploy(guarded if "new" in names else changed, version=2, removed_steps=removed)
+    assert ((await shop.requeue()).state, shop.effects) == ("Succeeded", [])
 
 
 async def test_the_order_of_a_set_is_no_other_argument_but_that_of_a_list_is(shop):
@@ -122,12 +129,9 @@ async def test_the_order_of_a_set_is_no_other_argument_but_that_of_a_list_is(sho
     assert "The call 'list' has begun before" in (await shop.run(handler)).terminal_cause
 
 
-def lenient_of(shop):
-    async def handler(ctx: JobContext):
-        with suppress(ConnectionError):
-            await ctx.step("a", shop.do, "a")
-        await ctx.call("call", shop.child.job("x"))
-        await ctx.sleep("nap", 10)
+def without_steps(shop):
+    async def handler(_: JobContext):
+        await shop.do("a")
 
     return handler
 
@@ -135,22 +139,10 @@ def lenient_of(shop):
 @pytest.mark.parametrize("is_strict", [False, True])
 async def test_an_older_handler_leaves_the_job_to_the_newer_one(shop, is_strict):
     await shop.start(with_steps(shop, "b"), version=2)
-    shop.deploy(with_steps(shop, "a") if is_strict else lenient_of(shop))
+    shop.deploy(with_steps(shop, "a") if is_strict else without_steps(shop))
     job = await shop.finish()
     assert (job.state, shop.effects) == ("Quarantined", ["b", "x"])
     assert "a strict handler of version 2" in job.terminal_cause
-
-
-@pytest.mark.parametrize(
-    ("broken", "state", "effects"), [("", "Succeeded", ["a", "x", "new"]), ("a", "Quarantined", ["a!", "x"])]
-)
-async def test_a_waiting_job_moves_to_the_strict_model_unless_it_has_a_recorded_failure(
-    shop, broken, state, effects
-):
-    shop.broken = {broken}
-    await shop.start(lenient_of(shop))
-    shop.deploy(with_steps(shop, "new", "a"))
-    assert ((await shop.finish()).state, shop.effects) == (state, effects)
 
 
 @pytest.mark.parametrize(
@@ -177,9 +169,8 @@ async def test_a_replaying_harness_fails_the_test_if_the_path_differs(shop, chan
 
 def test_wrong_declarations_are_refused(shop):
     for handler, options, message in (
-        (lenient_of(shop), {"version": 2}, "must be a StrictContext"),
+        (without_steps(shop), {"version": 2}, "must be a StrictContext"),
         (with_steps(shop), {"version": "2"}, "must be an integer"),
-        (with_steps(shop), {"record_failures": False}, "always records failures"),
     ):
         with pytest.raises(DefinitionError, match=message):
             App().job("work", **options)(handler)

@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel, Field
 from tests.handler.durable.test_steps import JOB, started, unknown
 
-from tidelog import JobContext, Snooze, returning
+from tidelog import Snooze, StrictContext, returning
 
 
 class Approved(BaseModel):
@@ -49,7 +49,7 @@ class Tagged(BaseModel):
     ],
 )
 async def test_a_typed_value_that_would_change_is_refused(hint, value, cause: str) -> None:
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         await ctx.step("charge", returning(hint, lambda: value))
 
     async with await started(handler) as h:
@@ -60,7 +60,7 @@ async def test_a_typed_value_that_would_change_is_refused(hint, value, cause: st
 async def test_types_convert_as_for_arguments_and_lambdas_can_have_one(caplog) -> None:
     seen = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         values = [
             await ctx.step("price", returning(Decimal, lambda: Decimal("19.99"))) * 2,
             await ctx.step("async", returning(Decimal, asyncio.sleep), 0, Decimal(1)),
@@ -82,7 +82,7 @@ async def test_types_convert_as_for_arguments_and_lambdas_can_have_one(caplog) -
 
 
 async def test_an_untyped_value_that_changes_is_json_and_is_warned_of_once(caplog) -> None:
-    async def handler(ctx: JobContext) -> object:
+    async def handler(ctx: StrictContext) -> object:
         prices = [await ctx.step(f"price-{n}", lambda: Decimal("19.99")) for n in range(2)]
         return [*prices, await ctx.step("stock", lambda: {7: 1})]
 
@@ -96,7 +96,7 @@ async def test_an_untyped_value_that_changes_is_json_and_is_warned_of_once(caplo
 
 @pytest.mark.parametrize("hint", [Any, object, dict, dict[str, Any], dict | None, Mapping[str, object]])
 async def test_a_hint_that_declares_no_class_warns_as_no_hint_does(hint, caplog) -> None:
-    async def handler(ctx: JobContext) -> object:
+    async def handler(ctx: StrictContext) -> object:
         await ctx.step("plain", returning(hint, lambda: {"a": [1]}))
         assert not caplog.messages
         return await ctx.step("charge", returning(hint, lambda: {"price": Decimal("19.99")}))
@@ -116,7 +116,7 @@ async def test_a_hint_that_declares_no_class_warns_as_no_hint_does(hint, caplog)
     ],
 )
 async def test_a_signal_is_not_taken_for_another_class_of_its_union(hint, sent, outcome: str) -> None:
-    async def handler(ctx: JobContext) -> str:
+    async def handler(ctx: StrictContext) -> str:
         return type(await ctx.wait_for("answer", hint, timeout=60)).__name__
 
     async with await started(handler) as h:
@@ -126,7 +126,7 @@ async def test_a_signal_is_not_taken_for_another_class_of_its_union(hint, sent, 
 
 
 async def test_a_job_with_steps_is_left_to_another_release_if_a_type_cannot_be_read() -> None:
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         await ctx.step("price", int if ctx.attempt == 1 else unknown)
         raise Snooze(delay=1)
 
@@ -146,7 +146,7 @@ async def test_a_function_that_returns_an_awaitable_has_the_type_of_its_result(h
 
     charge.__annotations__["return"] = hint
 
-    async def handler(ctx: JobContext) -> str:
+    async def handler(ctx: StrictContext) -> str:
         approved = await ctx.step("charge", charge)
         await ctx.sleep("rest", 1)
         return approved.reference
@@ -162,7 +162,7 @@ async def test_the_constraints_of_a_return_type_apply() -> None:
 
     count.__annotations__["return"] = Annotated[int, Field(gt=0)]
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         await ctx.step("count", count)
 
     async with await started(handler) as h:

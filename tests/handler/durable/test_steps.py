@@ -11,13 +11,26 @@ from functools import partial
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
-from tidelog import App, GiveUp, InvalidCommand, InvalidStep, JobContext, NotRequeueable, Retry, Snooze
+from tidelog import (
+    App,
+    GiveUp,
+    InvalidCommand,
+    InvalidStep,
+    JobContext,
+    NotRequeueable,
+    Retry,
+    Snooze,
+    Step,
+    StepFailed,
+    StrictContext,
+)
 from tidelog.log.port import LogUnavailable
 from tidelog.testing import Harness, WorkerSettings
 from tidelog_events.commands import CancelledOutcome, Report
 from tidelog_events.transitions import CursorSaved
 
 JOB = "default/a"
+both_contexts = pytest.mark.parametrize("context", [JobContext, StrictContext])
 
 
 class Payment(BaseModel):
@@ -40,31 +53,31 @@ async def started(handler, *, app=None, timeout=None, **options) -> Harness:
     return h
 
 
+def taking(context: type[JobContext], handler):
+    """Annotate the handler's parameter `ctx` with this class."""
+    handler.__annotations__["ctx"] = context
+    return handler
+
+
 async def recorded(h: Harness) -> list[tuple[str, object]]:
     return [(step.name, step.value) for step in await h.client.steps(JOB)]
 
 
-async def test_a_tag_that_a_step_adds_is_reported_once(caplog) -> None:
-    async def handler(ctx: JobContext) -> None:
-        async def pay() -> None:
-            ctx.add_tag("within")
-
-        await ctx.step("pay", pay)
-        await ctx.step("pay again", pay)
+async def test_a_tag_may_be_added_between_steps() -> None:
+    async def handler(ctx: StrictContext) -> None:
+        await ctx.step("pay", int)
         ctx.add_tag("after")
         await ctx.sleep("nap", 60)
 
     async with await started(handler) as h:
         await h.advance(60)
-        assert "after" in h.job(JOB).tags
-        assert caplog.text.count("adds a tag") == 1
-        assert "the step 'pay' adds a tag" in caplog.text
+        assert (h.job(JOB).state, h.job(JOB).tags) == ("Succeeded", ("after",))
 
 
 async def test_a_retry_gets_the_recorded_value_with_its_type() -> None:
     calls, seen = [], []
 
-    async def handler(ctx: JobContext) -> str:
+    async def handler(ctx: StrictContext) -> str:
         seen.append(await ctx.step("charge", charge, calls))
         seen.append(await ctx.step("nothing", lambda: calls.append("nothing")))
         seen.append(await ctx.step("untyped", lambda: charge(calls, "untyped")))
@@ -103,10 +116,10 @@ async def test_plain_functions_run_in_threads_within_the_hooks() -> None:
     def where(number: int) -> tuple[int, bool]:
         return number, threading.current_thread() in around
 
-    async def handler(ctx: JobContext) -> object:
-        return await asyncio.gather(*(ctx.step(f"part {n}", where, n) for n in range(3)))
+    async def handler(ctx: StrictContext) -> object:
+        return await ctx.gather(*(ctx.step(f"part {n}", where, n) for n in range(3)))
 
-    def plain(ctx: JobContext) -> object:
+    def plain(ctx: StrictContext) -> object:
         values = ctx.step_blocking("where", where, 7), ctx.step_blocking("charge", charge, calls).reference
         if ctx.attempt == 1:
             raise ConnectionError
@@ -120,34 +133,32 @@ async def test_plain_functions_run_in_threads_within_the_hooks() -> None:
         assert (h.job(JOB).output_value, calls) == ([[7, True], "charge"], ["charge"])
 
 
-async def test_the_name_of_a_step_that_raises_is_free_and_only_a_caught_failure_is_recorded() -> None:
-    async def handler(ctx: JobContext) -> None:
-        with suppress(RuntimeError):
-            await ctx.step("call", next, iter(()))
-        await ctx.step("call", int, "7")
-        await ctx.step("later", int, "seven")
+async def test_a_stop_iteration_in_a_thread_is_a_failure_of_its_step() -> None:
+    async def handler(ctx: StrictContext) -> str | None:
+        try:
+            return await ctx.step(Step("call", retry=Retry(1)), next, iter(()))
+        except StepFailed as error:
+            return error.error_type
 
     async with await started(handler) as h:
-        (failure, _), value = await recorded(h)
-        assert (h.job(JOB).state, failure, value) == ("Scheduled", "failed#1:call", ("call", 7))
-        assert [type(failure.error) for failure in h.failures] == [ValueError]
+        assert h.job(JOB).output_value == "RuntimeError"
+        assert [name for name, _ in await recorded(h)] == ["failed#1:call"]
 
 
-async def test_a_step_beside_one_that_fails_is_recorded_before_the_failure() -> None:
-    async def handler(ctx: JobContext) -> None:
-        async def slow_ones() -> None:
-            await ctx.step("slow", asyncio.sleep, 5, "done")
-            await ctx.step("not started", int)
-
+async def test_a_step_beside_one_that_fails_is_recorded_before_the_job_fails() -> None:
+    async def handler(ctx: StrictContext) -> None:
         async def fail() -> None:
             await asyncio.sleep(1)
             raise ConnectionError
 
-        await asyncio.gather(slow_ones(), ctx.step("fails", fail))
+        await ctx.gather(
+            ctx.step("slow", asyncio.sleep, 5, "done"), ctx.step(Step("fails", retry=Retry(1)), fail)
+        )
 
     async with await started(handler) as h:
         await h.advance(5)
-        assert (h.job(JOB).state, await recorded(h)) == ("Scheduled", [("slow", "done")])
+        (failure, _), value = await recorded(h)
+        assert (h.job(JOB).state, failure, value) == ("DeadLettered", "failed#1:fails", ("slow", "done"))
 
 
 def a_secret():
@@ -185,14 +196,21 @@ async def step_after_signal(ctx):
     ("wrong", "cause"),
     [
         (twice, "'charge' is used twice"),
-        (lambda ctx: asyncio.gather(*(ctx.step("x", asyncio.sleep, 1) for _ in "ab")), "'x' is used twice"),
+        (lambda ctx: ctx.gather(*(ctx.step("x", asyncio.sleep, 1) for _ in "ab")), "'x' is used twice"),
         (lambda ctx: ctx.step("", int), "has 0 characters"),
         (lambda ctx: ctx.step("x" * 201, int), "at most 200"),
         (lambda ctx: ctx.step("a\nb", int), "printable"),
-        (lambda ctx: ctx.step("x", lambda: ctx.step("y", int)), "ctx.step cannot be used in the step 'x'"),
+        (
+            lambda ctx: ctx.step("x", lambda: ctx.step("y", int)),
+            "The step 'y' cannot be used in the step 'x'",
+        ),
+        (lambda ctx: ctx.step("x", ctx.add_tag, "within"), "tag.*step 'x'|step 'x'.*tag"),
         (lambda ctx: ctx.step("x", ctx.follow_up, "work"), "ctx.follow_up cannot be used in the step 'x'"),
-        (lambda ctx: ctx.step("x", ctx.sleep, "y", 1), "ctx.sleep cannot"),
-        (lambda ctx: ctx.step("x", ctx.wait_for, "y", timeout=1), "ctx.wait_for cannot"),
+        (lambda ctx: ctx.step("x", ctx.sleep, "y", 1), "The wait 'y' cannot be used in the step 'x'"),
+        (
+            lambda ctx: ctx.step("x", ctx.wait_for, "y", timeout=1),
+            "The wait 'y' cannot be used in the step 'x'",
+        ),
         (lambda ctx: ctx.step("x", lambda: object()), "'x' cannot be stored: it is not valid JSON"),
         (lambda ctx: ctx.step("x", float, "nan"), "'x' cannot be stored"),
         (lambda ctx: ctx.step("x", a_secret), "is a secret"),
@@ -206,7 +224,7 @@ async def step_after_signal(ctx):
     ],
 )
 async def test_a_broken_rule_dead_letters_the_job_even_if_it_is_caught(wrong, cause: str) -> None:
-    async def handler(ctx: JobContext) -> str:
+    async def handler(ctx: StrictContext) -> str:
         with suppress(BaseException):
             await wrong(ctx)
         return "caught"
@@ -228,7 +246,7 @@ async def test_a_broken_rule_dead_letters_the_job_even_if_it_is_caught(wrong, ca
     ],
 )
 async def test_an_argument_of_the_wrong_type_is_named(wrong, error: str) -> None:
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         await wrong(ctx)
 
     async with await started(handler) as h:
@@ -238,7 +256,7 @@ async def test_an_argument_of_the_wrong_type_is_named(wrong, error: str) -> None
 async def test_a_value_that_no_longer_fits_returns_the_job_and_the_step_does_not_run_again() -> None:
     calls = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         if ctx.attempt == 1:
             await ctx.step("charge", str, "p-17")
             raise Snooze(delay=1)
@@ -254,7 +272,7 @@ async def test_a_value_that_no_longer_fits_returns_the_job_and_the_step_does_not
 async def test_a_step_that_has_finished_is_recorded_although_the_job_is_cancelled() -> None:
     calls = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         with suppress(asyncio.CancelledError):
             await ctx.step("in a thread", lambda: ctx.cancelled.wait_blocking(60))
         await ctx.step("charge", charge, calls)
@@ -269,7 +287,7 @@ async def test_a_step_that_has_finished_is_recorded_although_the_job_is_cancelle
 async def test_a_step_is_recorded_although_a_timeout_interrupts_its_record(is_sent, monkeypatch) -> None:
     calls = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         execute = ctx.client.execute
 
         async def slow(command, **options):
@@ -292,16 +310,16 @@ async def test_a_step_is_recorded_although_a_timeout_interrupts_its_record(is_se
 async def test_an_attempt_whose_lease_is_gone_is_abandoned_at_its_step(is_plain: bool, caplog) -> None:
     reached = []
 
-    async def lose_lease(ctx: JobContext) -> None:
+    async def lose_lease(ctx: StrictContext) -> None:
         row = CancelledOutcome(job_id=JOB, attempt=1)
         await ctx.client.execute(Report(worker_id="harness", outcomes=[row]))
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         with suppress(Exception):
             await ctx.step("late", lose_lease, ctx)
         reached.append(True)
 
-    def plain(ctx: JobContext) -> None:
+    def plain(ctx: StrictContext) -> None:
         with suppress(Exception):
             ctx.step_blocking("late", lose_lease, ctx)
         reached.append(True)
@@ -314,7 +332,7 @@ async def test_an_attempt_whose_lease_is_gone_is_abandoned_at_its_step(is_plain:
 async def test_a_requeue_keeps_the_steps_and_the_cursor_unless_it_starts_earlier() -> None:
     calls = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         calls.append(ctx.cursor)
         for name in "abc":
             await ctx.step(name, charge, calls, name)
@@ -338,10 +356,11 @@ async def test_a_requeue_keeps_the_steps_and_the_cursor_unless_it_starts_earlier
             await h.requeue(JOB, from_step="a", fresh=True)
 
 
-async def test_the_cursor_travels_with_heartbeats_and_outlives_failures_waits_and_timeouts() -> None:
+@both_contexts
+async def test_the_cursor_travels_with_heartbeats_and_outlives_failures_waits_and_timeouts(context) -> None:
     found = []
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx) -> None:
         found.append(ctx.cursor)
         for row in range(1_000):
             ctx.save_cursor({"attempt": ctx.attempt, "row": row})
@@ -357,7 +376,7 @@ async def test_the_cursor_travels_with_heartbeats_and_outlives_failures_waits_an
                 ctx.save_cursor(None)
                 raise Snooze(delay=0)
 
-    async with await started(handler, timeout=50) as h:
+    async with await started(taking(context, handler), timeout=50) as h:
         await h.advance(13)
         saved = [event.cursor for event in h.transitions() if isinstance(event, CursorSaved)]
         assert (h.job(JOB).state, saved[2:]) == ("Leased", [b'{"attempt":3,"row":999}'])
@@ -392,23 +411,22 @@ async def test_heartbeats_and_reports_with_many_large_cursors_fit_into_records()
     ],
     ids=["date", "key", "tuple", "size"],
 )
-async def test_a_cursor_must_come_back_as_it_is_and_belongs_to_no_step(value: object, message: str) -> None:
-    async def handler(ctx: JobContext) -> object:
+@both_contexts
+async def test_a_cursor_must_come_back_as_it_is(context, value: object, message: str) -> None:
+    async def handler(ctx) -> object:
         ctx.save_cursor(1)
         with pytest.raises(ValueError, match=message):
             ctx.save_cursor(value)
-        with pytest.raises(ValueError, match="cannot be used in the step 'export'"):
-            await ctx.step("export", ctx.save_cursor, 2)
         return ctx.cursor
 
-    async with await started(handler) as h:
+    async with await started(taking(context, handler)) as h:
         assert h.job(JOB).output_value == 1
 
 
 async def test_a_record_is_repeated_while_the_log_is_away(monkeypatch) -> None:
     calls, errors = [], [LogUnavailable("away"), LogUnavailable("away")]
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         execute = ctx.client.execute
 
         async def flaky(command, **options):
@@ -422,3 +440,26 @@ async def test_a_record_is_repeated_while_the_log_is_away(monkeypatch) -> None:
     async with await started(handler) as h:
         await h.run_until_idle()
         assert (h.job(JOB).state, h.job(JOB).attempt, calls, errors) == ("Succeeded", 1, ["charge"], [])
+
+
+@pytest.mark.parametrize("name", ["failed#1:card", "retry#1:card"])
+@pytest.mark.parametrize(
+    "payload", [None, {"step": "card", "after": 0, "error": {"class": "builtins:KeyError"}}]
+)
+async def test_a_signal_with_the_name_of_a_failure_record_is_no_failure(name: str, payload) -> None:
+    calls = []
+
+    def decline_once() -> None:
+        calls.append("card")
+        if len(calls) == 1:
+            raise ConnectionError
+
+    async def handler(ctx: StrictContext) -> None:
+        await ctx.sleep("first", 10)
+        await ctx.step("card", decline_once)
+        await ctx.sleep("second", 10)
+
+    async with await started(handler) as h:
+        await h.signal_job(JOB, name, payload)
+        await h.run_until_idle()
+        assert (h.job(JOB).terminal_cause, h.job(JOB).state, len(calls)) == (None, "Succeeded", 2)

@@ -35,7 +35,7 @@ class Agency:
 
     def __init__(self, *, replay=False, **options):
         self.effects, self.down, self.runs = [], set(), 0
-        self.app = App(edition=2, **options)
+        self.app = App(**options)
         self.act = self.app.job("act", queue="partners")(self.do)
         self.trip = self.app.job("trip", retry=Retry(1))(self._trip)
         self.holiday = self.app.job("holiday", queue="top")(self._holiday)
@@ -338,7 +338,7 @@ async def test_a_cancellation_that_comes_just_before_a_point_of_no_return_undoes
     await a.expect(await a.start(), cause="operator-cancel")
 
 
-async def test_no_edition_lets_a_deploy_put_a_point_of_no_return_into_the_past(shop):
+async def test_a_deploy_cannot_put_a_point_of_no_return_into_the_past(shop):
     async def first(ctx: StrictContext) -> None:
         await ctx.on_cancel("charge", shop.child.job("refund"))
         await ctx.sleep("z", 5)

@@ -11,8 +11,20 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from tests.handler.durable.test_steps import JOB, recorded, started
 
-from tidelog import App, GiveUp, InvalidCommand, JobContext, PayloadTooLarge, Result, SignalTimeout, Snooze
+from tidelog import (
+    App,
+    GiveUp,
+    InvalidCommand,
+    JobContext,
+    PayloadTooLarge,
+    Result,
+    SignalTimeout,
+    Snooze,
+    StrictContext,
+)
 from tidelog.testing import Harness
+
+DAY = 86_400
 
 
 class Approval(BaseModel):
@@ -56,7 +68,7 @@ async def test_a_snooze_may_name_a_time_come_from_a_step_or_a_task_group_and_be_
     async def in_a_task() -> None:
         raise Snooze(5)
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         if ctx.attempt == 1:
             await ctx.step("poll", not_yet)
         if ctx.attempt == 2:
@@ -74,7 +86,7 @@ async def test_a_snooze_may_name_a_time_come_from_a_step_or_a_task_group_and_be_
 
 
 async def test_a_sleep_frees_the_worker_and_a_retry_does_not_start_it_again() -> None:
-    def handler(ctx: JobContext) -> None:
+    def handler(ctx: StrictContext) -> None:
         ctx.sleep_blocking("cool-off", timedelta(days=3))
         if ctx.attempt == 2:
             raise ConnectionError
@@ -87,7 +99,7 @@ async def test_a_sleep_frees_the_worker_and_a_retry_does_not_start_it_again() ->
         await h.reschedule(JOB)
         await h.run_due()
         assert h.job(JOB).state == "Succeeded"
-        assert seconds_of_leases(h) == [0, 259_200, 259_210, 345_600, 345_600]
+        assert seconds_of_leases(h) == [0, 259_200, 259_210, 345_600]
 
 
 async def test_a_wait_that_is_caught_still_ends_the_attempt() -> None:
@@ -97,7 +109,7 @@ async def test_a_wait_that_is_caught_still_ends_the_attempt() -> None:
         with suppress(BaseException):
             await call_next()
 
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         with suppress(BaseException):
             await ctx.sleep("first", 10)
         await ctx.step("later", calls.append, ctx.attempt)
@@ -107,22 +119,16 @@ async def test_a_wait_that_is_caught_still_ends_the_attempt() -> None:
         assert (seconds_of_leases(h), calls) == ([0, 10], [2])
 
 
-async def in_a_task_group(*steps) -> None:
-    async with asyncio.TaskGroup() as group:
-        for step in steps:
-            group.create_task(step)
-
-
 async def test_a_step_that_outlasts_the_timeout_is_a_failure_even_beside_a_wait() -> None:
-    async def handler(ctx: JobContext) -> None:
-        await asyncio.gather(ctx.step("hangs", asyncio.sleep, 100), ctx.sleep("nap", 1))
+    async def handler(ctx: StrictContext) -> None:
+        await ctx.gather(ctx.step("hangs", asyncio.sleep, 100), ctx.sleep("nap", 1))
 
     async with await started(handler, timeout=5) as h:
         await h.advance(5)
         assert h.history(JOB)[-1].error.startswith("TimedOut")
 
 
-async def approve(ctx: JobContext) -> object:
+async def approve(ctx: StrictContext) -> object:
     await asyncio.sleep(1)
     try:
         return repr(await ctx.wait_for("approval", Approval | None, timeout=timedelta(minutes=1)))
@@ -148,7 +154,7 @@ async def test_a_signal_before_the_first_attempt_needs_no_wait_and_null_is_no_ti
     app = App()
 
     @app.job("work")
-    def work(ctx: JobContext) -> object:
+    def work(ctx: StrictContext) -> object:
         return [ctx.wait_for_blocking(name, timeout=1) for name in "ab"]
 
     async with Harness(app) as h:
@@ -200,7 +206,7 @@ async def test_a_signal_over_a_bound_is_refused_and_a_wait_over_it_dead_letters_
 
 
 async def test_a_wait_in_a_loop_needs_a_new_name_each_time() -> None:
-    async def handler(ctx: JobContext) -> None:
+    async def handler(ctx: StrictContext) -> None:
         while True:
             with suppress(SignalTimeout):
                 await ctx.wait_for("approval", timeout=1)
@@ -211,7 +217,7 @@ async def test_a_wait_in_a_loop_needs_a_new_name_each_time() -> None:
 
 
 async def test_a_signal_to_a_dead_lettered_job_is_there_after_the_requeue() -> None:
-    async def handler(ctx: JobContext) -> object:
+    async def handler(ctx: StrictContext) -> object:
         if not is_repaired:
             raise GiveUp
         return await ctx.wait_for("approval", timeout=60)
@@ -229,7 +235,7 @@ async def test_a_requeue_after_the_deadline_does_not_cut_a_sleep_short() -> None
     app = App()
 
     @app.job("close-account")
-    async def close_account(ctx: JobContext) -> None:
+    async def close_account(ctx: StrictContext) -> None:
         await ctx.step("notice", int)
         await ctx.sleep("cool-off", 7_200)
 
@@ -239,3 +245,80 @@ async def test_a_requeue_after_the_deadline_does_not_cut_a_sleep_short() -> None
         await h.requeue(JOB)
         await h.run_until_idle()
         assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 7_200])
+
+
+async def test_sleeps_overlap_with_each_other_and_with_steps() -> None:
+    after = []
+
+    async def handler(ctx: StrictContext) -> None:
+        async def after_a_query() -> None:
+            await ctx.step("query", asyncio.sleep, 0.5)
+            await ctx.sleep("third", 29.5)
+
+        await ctx.gather(
+            ctx.step("running", asyncio.sleep, 5, "done"),
+            ctx.sleep("first", 60),
+            ctx.step("later", asyncio.sleep, 0),
+            ctx.sleep("second", 1),
+            after_a_query(),
+        )
+        after.append(ctx.attempt)
+
+    async with await started(handler) as h:
+        await h.advance(5)
+        assert [name for name, _ in await recorded(h)] == ["later", "query", "second", "running"]
+        assert [wait.name for wait in h.job(JOB).wait.named] == ["third", "first"]
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 30, 60])
+        assert (after, h.failures) == ([3], [])
+
+
+@pytest.mark.parametrize(("width", "state"), [(20, "Succeeded"), (200, "DeadLettered")])
+async def test_hundreds_of_sleeps_wake_the_job_once_or_are_refused(width: int, state: str) -> None:
+    async def handler(ctx: StrictContext) -> None:
+        await ctx.gather(*(ctx.sleep(f"{number:0{width}}", 60) for number in range(500)))
+
+    async with await started(handler) as h:
+        await h.advance(60)
+        assert (h.job(JOB).state, h.job(JOB).attempt) == (state, 2 if state == "Succeeded" else 1)
+        assert state == "Succeeded" or "32768 bytes of names" in h.job(JOB).terminal_cause
+
+
+@pytest.mark.parametrize("gap", [0, 60])
+async def test_the_first_signal_wins_in_every_attempt(gap: int) -> None:
+    winners = []
+
+    async def handler(ctx: StrictContext) -> None:
+        waits = {name: ctx.wait_for(name, timeout=DAY) for name in ("approve", "reject")}
+        winners.append((await ctx.race("answer", **waits))[0])
+        await ctx.sleep("archive", 600)
+
+    async with await started(handler) as h:
+        assert (h.job(JOB).state, winners) == ("Scheduled", [])
+        await h.signal_job(JOB, "reject")
+        if gap:
+            await h.advance(gap)
+        await h.signal_job(JOB, "approve")
+        await h.advance(630)
+        assert (h.job(JOB).state, winners) == ("Succeeded", ["reject"] * 2)
+
+
+async def test_rescheduling_ends_the_sleep_of_a_race_but_not_its_wait_for_a_signal() -> None:
+    reminded = []
+
+    async def handler(ctx: StrictContext) -> int:
+        for day in range(7):
+            winner, _ = await ctx.race(
+                f"round-{day}", paid=ctx.wait_for("paid", timeout=30 * DAY), late=ctx.sleep(f"day-{day}", DAY)
+            )
+            if winner == "paid":
+                break
+            await ctx.step(f"remind-{day}", reminded.append, day)
+        return day
+
+    async with await started(handler) as h:
+        await h.reschedule(JOB)
+        await h.advance(2.5 * DAY)
+        await h.signal_job(JOB, "paid")
+        await h.run_due()
+        assert (h.job(JOB).output_value, reminded) == (3, [0, 1, 2])

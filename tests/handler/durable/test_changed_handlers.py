@@ -1,40 +1,23 @@
-"""What edition 2 stops, what edition 1 still allows, and that the advised remedies work."""
+"""A changed handler that skips a recorded step stops the job, and the advised remedies work."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 from tests.handler.durable.shop import JOB
 from tests.handler.durable.test_deploys import DAY, ONCE, order, trip
-from tests.handler.durable.test_doubts import mails
 
-from tidelog import App, DefinitionError, GiveUp, JobContext, Retry, Step, StepFailed, StrictContext
-
-all_rules = pytest.mark.parametrize(
-    "shop", [{}, {"stop_on_doubt": True}, {"edition": 2}], indirect=True, ids=str
-)
+from tidelog import GiveUp, Retry, Step, StepFailed, StrictContext
 
 
-@pytest.fixture
-def shop(request, new_shop):
-    return new_shop(**getattr(request, "param", {"edition": 2}))
+def mails(shop, *names):
+    async def handler(ctx: StrictContext):
+        for name in names:
+            await ctx.step(name, shop.do, name)
+        await ctx.sleep("pause", 100)
 
-
-def test_released_rules_never_change():
-    """A stricter rule needs a new edition. Only a new field may be added here, with today's behaviour."""
-    doubts = {"unawaited", "shared_cursor", "unmet_at_return"}
-    assert App().registry.edition == (set(), True, True, None, True)
-    assert App(stop_on_doubt=True).registry.edition == (doubts, True, True, None, True)
-    for app in App(edition=2), App(edition=2, stop_on_doubt=True):
-        assert app.registry.edition == ({*doubts, "unmet_at_new_work"}, False, False, 3, False)
-
-
-@pytest.mark.parametrize("edition", [0, 3, "2", 2.0, True, None, []])
-def test_an_unknown_edition_is_refused(edition):
-    with pytest.raises(DefinitionError, match="only the numbers 1 and 2"):
-        App(edition=edition)
+    return handler
 
 
 async def test_an_order_that_was_refunded_within_an_if_does_not_ship(shop):
@@ -63,14 +46,6 @@ async def test_a_fix_that_arrives_during_the_undo_books_nothing(shop, kind):
     shop.deploy(trip(shop, "city")[kind], version=2)
     assert "without having met the step 'cancel-flight'" in (await shop.finish()).terminal_cause
     assert shop.effects == ["flight", "cancel", "unlock!"]
-
-
-@pytest.mark.parametrize("has_hotel", [True, False])
-async def test_an_undone_saga_stops_without_a_guess(shop, has_hotel):
-    await shop.run(trip(shop, "town")["async"])
-    shop.deploy(trip(shop, "city", has_hotel=has_hotel)["async"], version=2)
-    assert "without having met the step 'cancel-flight'" in (await shop.requeue()).terminal_cause
-    assert shop.effects == ["flight", "cancel", "unlock"]
 
 
 async def test_a_refunded_loser_gets_no_further_try_when_its_race_is_removed(shop):
@@ -108,14 +83,15 @@ async def test_the_engine_begins_no_call_while_a_record_is_unmet(shop):
     assert ((await shop.finish()).state, shop.effects) == ("DeadLettered", ["b", "a"])
 
 
-@pytest.mark.parametrize("shop", [{}, {"stop_on_doubt": True}], indirect=True)
-async def test_a_new_step_in_the_past_only_warns_in_edition_1(shop, caplog):
-    await shop.start(mails(shop, "a"))
-    shop.deploy(mails(shop, "new", "newer", "a"), version=2)
-    assert ((await shop.finish()).state, shop.effects) == ("Succeeded", ["a", "new", "newer"])
-    [warning] = caplog.messages
-    assert "begins 'new' without having met the step 'a'" in warning
-    assert "rerun" not in warning
+async def test_a_handler_that_returns_without_a_recorded_step_stops_until_that_is_declared_removed(shop):
+    await shop.start(mails(shop, "a", "mail-1", "mail-2"))
+    shop.deploy(mails(shop, "a"), version=2, removed_steps=["mail-1", "mail.2"])
+    job = await shop.finish()
+    assert job.state == "DeadLettered"
+    assert "'mail-2'" in job.terminal_cause
+    assert "removed_steps" in job.terminal_cause
+    shop.deploy(mails(shop, "a"), version=2, removed_steps=["mail-*"])
+    assert (await shop.requeue()).state == "Succeeded"
 
 
 async def test_a_new_step_in_the_past_stops_the_job_until_older_jobs_skip_it(shop):
@@ -127,7 +103,6 @@ async def test_a_new_step_in_the_past_stops_the_job_until_older_jobs_skip_it(sho
     assert ((await shop.requeue()).output_value, shop.effects) == ("work", ["charge"])
 
 
-@all_rules
 @pytest.mark.parametrize("kind", ["sleep", "signal", "race", "plain"])
 async def test_an_auction_that_has_closed_does_not_wait_for_bids(shop, kind):
     def release(key):
@@ -154,13 +129,8 @@ async def test_an_auction_that_has_closed_does_not_wait_for_bids(shop, kind):
     assert "the step 'close'" in (await shop.requeue()).terminal_cause
 
 
-@pytest.mark.parametrize(
-    ("shop", "stops"),
-    [({}, False), ({"stop_on_doubt": True}, False), ({"edition": 2}, True)],
-    indirect=["shop"],
-)
 @pytest.mark.parametrize("names", [["charge", "pack"], ["charge-card", "pack"], []])
-async def test_retry_failed_excuses_only_the_clean_ups_of_an_older_version(shop, stops, names):
+async def test_retry_failed_does_not_excuse_a_step_that_a_deploy_has_renamed_or_removed(shop, names):
     def release(names):
         async def handler(ctx: StrictContext):
             try:
@@ -177,7 +147,7 @@ async def test_retry_failed_excuses_only_the_clean_ups_of_an_older_version(shop,
     shop.broken, shop.effects = set(), []
     shop.deploy(release(names), version=2)
     job = await shop.requeue(retry_failed=True)
-    if stops and "charge" not in names:
+    if "charge" not in names:
         assert (job.state, shop.effects) == ("DeadLettered", [])
     else:
         assert job.state == "Succeeded"
@@ -209,7 +179,6 @@ async def test_a_new_race_in_the_past_needs_an_old_winner(shop, has_old_winner):
 # The rows of docs/how-to/changing-handlers.md
 
 
-@all_rules
 @pytest.mark.parametrize("change", ["rename", "approval", "removal"])
 @pytest.mark.parametrize("first_version", [1, 2])
 async def test_a_rollback_keeps_the_withdrawn_code_for_its_jobs(shop, change, first_version):
@@ -264,7 +233,6 @@ async def test_an_undo_can_be_added_and_removed(shop, is_added):
     assert ((await shop.finish()).state, "refund" in shop.effects) == ("Cancelled", not is_added)
 
 
-@all_rules
 @pytest.mark.parametrize("seconds", [5, 15, 25])
 @pytest.mark.parametrize("is_call", [False, True])
 async def test_a_renamed_step_runs_once_if_older_jobs_keep_its_name(shop, seconds, is_call):
@@ -303,7 +271,6 @@ async def test_older_jobs_must_keep_the_limit_of_a_gather(shop):
     assert sorted(shop.effects) == sorted("abcdABCD" * 2)
 
 
-@all_rules
 @pytest.mark.parametrize("remedy", ["before the deploy", "after the stop"])
 async def test_a_step_with_a_fallback_can_be_replaced(shop, remedy):
     def release(name):
@@ -332,7 +299,6 @@ async def test_a_step_with_a_fallback_can_be_replaced(shop, remedy):
     assert shop.effects == ["charge", "sms!", "mail", *["push"] * (remedy == "after the stop"), "ship"]
 
 
-@all_rules
 @pytest.mark.parametrize("version", [1, 2])
 async def test_the_first_error_after_a_bug_fix_names_a_remedy_that_works(shop, version):
     def release(field):
@@ -352,7 +318,6 @@ async def test_the_first_error_after_a_bug_fix_names_a_remedy_that_works(shop, v
     assert ((await shop.requeue()).state, shop.effects) == ("Succeeded", ["charge", "report", "ship"])
 
 
-@all_rules
 async def test_a_step_can_be_added_to_the_reminders_of_an_approval(shop):
     def release(has_sms):
         async def handler(ctx: StrictContext):
@@ -375,7 +340,6 @@ async def test_a_step_can_be_added_to_the_reminders_of_an_approval(shop):
     assert ((await shop.requeue()).output_value, shop.effects) == ("yes", ["mail", "mail"])
 
 
-@all_rules
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_an_older_worker_returns_a_job_with_a_newer_wait(shop, is_open):
     async def old(ctx: StrictContext):
@@ -395,86 +359,7 @@ async def test_an_older_worker_returns_a_job_with_a_newer_wait(shop, is_open):
     assert "a wait, and this one has version 1. Deploy that version" in job.terminal_cause
 
 
-# Handlers with a JobContext
-
-
-def use(ctx, shop, method):
-    arguments = {
-        "step": [shop.do_plain, "a"],
-        "sleep": [10],
-        "wait_for": [],
-        "call": [shop.child.job("a", 10)],
-    }
-    kind = method.removesuffix("_blocking")
-    return getattr(ctx, method)("a", *arguments[kind], **{"timeout": DAY} if kind == "wait_for" else {})
-
-
-@pytest.mark.parametrize("is_plain", [False, True])
-@pytest.mark.parametrize("method", ["step", "sleep", "wait_for", "call"])
-async def test_a_new_job_needs_a_strict_context(shop, method, is_plain):
-    async def handler(ctx: JobContext):
-        with suppress(Exception):
-            await use(ctx, shop, method)
-
-    def plain(ctx: JobContext):
-        use(ctx, shop, f"{method}_blocking")
-
-    async def strict(ctx: StrictContext):
-        await use(ctx, shop, method)
-
-    h = await shop.start(plain if is_plain else handler)
-    await h.signal_job(JOB, "a" if method == "wait_for" else "early")
-    for job in h.job(JOB), await shop.requeue():
-        assert "Change `JobContext` to `StrictContext`" in job.terminal_cause
-        assert "or add `ctx: StrictContext`" in job.terminal_cause
-    assert shop.effects == []
-    shop.deploy(strict)
-    assert (await shop.requeue()).state == "Succeeded"
-
-
-async def test_a_job_is_still_new_after_a_failed_attempt(shop):
-    async def handler(ctx: JobContext):
-        if ctx.attempt == 1:
-            raise ConnectionError
-        await ctx.step("charge", shop.do, "charge")
-
-    assert ((await shop.run(handler)).state, shop.effects) == ("DeadLettered", [])
-
-
-async def test_a_job_context_keeps_its_cursor(shop):
-    async def handler(ctx: JobContext):
-        ctx.save_cursor(1)
-        return ctx.cursor
-
-    assert (await shop.run(handler)).output_value == 1
-
-
-@pytest.mark.parametrize("shop", [{}], indirect=True)
-@pytest.mark.parametrize("method", ["step", "sleep", "wait_for", "call"])
-@pytest.mark.parametrize("is_requeued", [False, True])
-async def test_a_job_that_began_before_the_edition_finishes(shop, method, is_requeued):
-    async def handler(ctx: JobContext):
-        await use(ctx, shop, method)
-        await shop.do("load")
-        if "bug" in shop.broken:
-            raise GiveUp
-        await ctx.step("last", shop.do, "last")
-
-    shop.broken = {"load"}
-    h = await shop.start(handler)
-    shop.broken = {"bug"} if is_requeued else set()
-    vars(shop.app.registry)["_edition"] = lambda: App(edition=2).registry.edition
-    if method == "wait_for":
-        await h.signal_job(JOB, "a")
-    if is_requeued:
-        await shop.finish()
-        shop.broken.clear()
-        await h.requeue(JOB)
-    new = await h.enqueue("work")
-    assert ((await shop.finish()).state, h.job(new).state) == ("Succeeded", "DeadLettered")
-
-
-async def test_a_job_that_the_edition_has_stopped_can_be_undone(shop):
+async def test_a_job_that_a_renamed_step_has_stopped_can_be_undone(shop):
     def release(name):
         async def handler(ctx: StrictContext):
             await ctx.on_cancel("refund", shop.child.job("refund"))

@@ -1,4 +1,4 @@
-"""What is usually a mistake gets one warning, or stops the job with `stop_on_doubt`."""
+"""A forgotten `await` or a shared cursor stops the job, and correct code that resembles them does not."""
 
 from __future__ import annotations
 
@@ -17,44 +17,31 @@ from tidelog.encryption import Encryption, Keys
 never_awaited = pytest.mark.filterwarnings(r"ignore:coroutine 'ctx\..* was never awaited")
 
 
-@pytest.fixture(params=[{}, {"stop_on_doubt": True}, {"edition": 2}], ids=["warns", "stops", "edition"])
-def shop(request, new_shop):
-    shop = new_shop(**request.param)
-    shop.stops = bool(request.param)
-    return shop
-
-
 @pytest.fixture
 def warnings(caplog):
     return lambda: [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
 
 
-@pytest.fixture
-def expect_doubt(shop, warnings):
-    def expect(job, *words):
-        assert job.state == ("DeadLettered" if shop.stops else "Succeeded")
-        [message] = [job.terminal_cause] if shop.stops else warnings()
-        assert shop.stops or JOB in message
-        assert all(word in message for word in words), message
-
-    return expect
+def assert_stopped(job, *words):
+    assert job.state == "DeadLettered"
+    assert all(word in job.terminal_cause for word in words), job.terminal_cause
 
 
 @never_awaited
 @pytest.mark.parametrize("method", ["step", "sleep", "wait_for", "call"])
-async def test_a_forgotten_await_is_noticed_before_the_next_step(shop, expect_doubt, method):
+async def test_a_forgotten_await_is_noticed_before_the_next_step(shop, method):
     async def handler(ctx: StrictContext):
         argument = {"step": [str], "sleep": [5], "wait_for": [], "call": [shop.child.job("c")]}[method]
         getattr(ctx, method)("approval", *argument, **{"timeout": 5} if method == "wait_for" else {})
         await ctx.step("pay", shop.do, "pay")
         await ctx.sleep("pause", 5)
 
-    expect_doubt(await shop.run(handler), f"ctx.{method}('approval', …)", "Add `await`")
-    assert shop.effects == ([] if shop.stops else ["pay"])
+    assert_stopped(await shop.run(handler), f"ctx.{method}('approval', …)", "Add `await`")
+    assert shop.effects == []
 
 
 @never_awaited
-async def test_an_operation_that_a_branch_returns_instead_of_awaiting_it_is_noticed(shop, expect_doubt):
+async def test_an_operation_that_a_branch_returns_instead_of_awaiting_it_is_noticed(shop):
     async def forgets(ctx):
         return ctx.step("mail", shop.do, "mail")
 
@@ -62,18 +49,18 @@ async def test_an_operation_that_a_branch_returns_instead_of_awaiting_it_is_noti
         await ctx.gather(forgets(ctx))
         await ctx.step("pay", shop.do, "pay")
 
-    expect_doubt(await shop.run(handler), "ctx.step('mail', …)")
-    assert shop.effects == ([] if shop.stops else ["pay"])
+    assert_stopped(await shop.run(handler), "ctx.step('mail', …)")
+    assert shop.effects == []
 
 
-async def test_an_operation_that_is_kept_and_never_awaited_is_noticed_at_the_end(shop, expect_doubt):
+async def test_an_operation_that_is_kept_and_never_awaited_is_noticed_at_the_end(shop):
     async def handler(ctx: StrictContext):
         shop.kept = ctx.step("mail", shop.do, "mail")
 
-    expect_doubt(await shop.run(handler), "ctx.step('mail', …)")
+    assert_stopped(await shop.run(handler), "ctx.step('mail', …)")
 
 
-async def test_operations_that_are_awaited_later_or_left_to_a_fork_raise_no_doubt(shop, warnings):
+async def test_operations_that_are_awaited_later_or_left_to_a_fork_are_allowed(shop, warnings):
     async def handler(ctx: StrictContext):
         later = ctx.step("later", shop.do, "later")
         await ctx.sleep("pause", 5)
@@ -85,7 +72,7 @@ async def test_operations_that_are_awaited_later_or_left_to_a_fork_raise_no_doub
 
 
 @never_awaited
-async def test_the_operations_within_a_branch_that_never_starts_raise_no_doubt(shop):
+async def test_the_operations_within_a_branch_that_never_starts_are_allowed(shop):
     async def handler(ctx: StrictContext):
         def limited(name):
             return ctx.race(
@@ -100,7 +87,7 @@ async def test_the_operations_within_a_branch_that_never_starts_raise_no_doubt(s
     assert (await shop.run(handler)).state == "Succeeded"
 
 
-async def test_an_operation_that_a_loser_has_not_reached_raises_no_doubt(shop, warnings):
+async def test_an_operation_that_a_loser_has_not_reached_is_allowed(shop, warnings):
     async def handler(ctx: StrictContext):
         async def later(operation):
             try:
@@ -129,24 +116,6 @@ def test_the_operations_of_a_mock_are_still_async():
     assert type(create_autospec(StrictContext, instance=True).step).__name__ == "AsyncMock"
 
 
-def mails(shop, *names):
-    async def handler(ctx: StrictContext):
-        for name in names:
-            await ctx.step(name, shop.do, name)
-        await ctx.sleep("pause", 100)
-
-    return handler
-
-
-async def test_a_success_that_leaves_a_record_unmet_and_its_remedy(shop, expect_doubt):
-    await shop.start(mails(shop, "a", "mail-1", "mail-2"))
-    shop.deploy(mails(shop, "a"), version=2, removed_steps=["mail-1", "mail.2"])
-    expect_doubt(await shop.finish(), "'mail-2'", "removed_steps")
-    if shop.stops:
-        shop.deploy(mails(shop, "a"), version=2, removed_steps=["mail-*"])
-        assert (await shop.requeue()).state == "Succeeded"
-
-
 def exports(shop, *, own, pause):
     async def export(ctx, table: str, pages: int) -> None:
         for page in range(ctx.cursor or 0, pages):
@@ -169,9 +138,9 @@ def exports(shop, *, own, pause):
 
 
 @pytest.mark.parametrize("pause", [False, True])
-async def test_a_step_that_reads_the_cursor_of_another(shop, expect_doubt, pause):
+async def test_a_step_that_reads_the_cursor_of_another_stops_the_job(shop, pause):
     job = await shop.run(exports(shop, own=False, pause=pause))
-    expect_doubt(job, "'orders' reads the cursor that the step 'users' has saved", "own_cursor=True")
+    assert_stopped(job, "'orders' reads the cursor that the step 'users' has saved", "own_cursor=True")
 
 
 async def test_a_cursor_that_a_step_has_removed_is_free_for_the_next(shop, warnings):
@@ -189,7 +158,7 @@ async def test_a_cursor_that_a_step_has_removed_is_free_for_the_next(shop, warni
     assert ((await shop.run(handler)).state, len(shop.effects), warnings()) == ("Succeeded", 4, [])
 
 
-async def test_steps_side_by_side_that_save_the_same_cursor(shop, expect_doubt):
+async def test_concurrent_steps_that_save_the_same_cursor_stop_the_job(shop):
     async def export(ctx) -> None:
         for page in range(ctx.cursor or 0, 2):
             await asyncio.sleep(1)
@@ -198,14 +167,14 @@ async def test_steps_side_by_side_that_save_the_same_cursor(shop, expect_doubt):
     async def handler(ctx: StrictContext):
         await ctx.gather(ctx.step("users", export, ctx), ctx.step("orders", export, ctx))
 
-    expect_doubt(await shop.run(handler), "'users'", "'orders'", "replaces the cursor")
+    assert_stopped(await shop.run(handler), "'users'", "'orders'", "replaces the cursor")
 
 
 @pytest.mark.parametrize("pause", [False, True, None])
 @pytest.mark.parametrize("is_encrypted", [False, True])
 async def test_steps_with_their_own_cursors_do_all_their_pages_once(new_shop, pause, is_encrypted):
     keys = Encryption(Keys({"a": bytes(32)})) if is_encrypted else None
-    shop = new_shop(stop_on_doubt=True, encryption=keys)
+    shop = new_shop(encryption=keys)
     assert (await shop.run(exports(shop, own=True, pause=pause))).state == "Succeeded"
     assert sorted(shop.effects) == [*(("orders", n) for n in range(5)), *(("users", n) for n in range(3))]
 
@@ -243,7 +212,7 @@ async def test_a_snooze_after_a_step_only_warns(shop, warnings, is_in_branch):
     assert all(word in warning for word in (JOB, "'status'", "raise Snooze within the step"))
 
 
-async def test_a_snooze_before_any_step_raises_no_doubt(shop, warnings):
+async def test_a_snooze_before_any_step_is_allowed(shop, warnings):
     async def handler(ctx: StrictContext):
         if ctx.attempt == 1:
             raise Snooze(delay=5)
