@@ -23,7 +23,6 @@ from tests.handler.durable.shop import JOB, let_workers_linger
 
 from tidelog import App, CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
 from tidelog.core.rules import outcome
-from tidelog.handler.durable.strict import scheduler
 from tidelog.roles.worker.runner.step_host import WorkerStepHost
 from tidelog.testing import Harness
 from tidelog.testing.virtual_time import has_ready_callbacks
@@ -374,6 +373,8 @@ def inject_faults(patch, rng, crash_rate):
 
 
 def linger_in_small_jobs(patch):
+    from tidelog.handler.durable import scheduler  # tests/releases imports this file with older layouts
+
     let_workers_linger(patch)
     patch.setattr(scheduler, "_MIN_RECORDS_TO_LINGER", 0)
     patch.setattr(scheduler, "_PAUSE_SECONDS_PER_RECORD", 0.2)

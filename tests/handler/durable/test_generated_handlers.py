@@ -22,7 +22,7 @@ from tests.handler.durable.generated import (
 from tests.handler.durable.shop import JOB
 
 from tidelog import NotRequeueable
-from tidelog.handler.durable.strict import room
+from tidelog.handler.durable import room
 
 
 async def repair(world):

@@ -11,7 +11,7 @@ import pytest
 from tests.handler.durable.shop import JOB
 
 from tidelog import InvalidStep, Snooze, StrictContext
-from tidelog.handler.durable.strict.tries import running_step
+from tidelog.handler.durable.tries import running_step
 
 
 @pytest.fixture
