@@ -30,7 +30,7 @@ _logger: Final = logging.getLogger("tidelog_projections.postgres.wakeups")
 HOLDING_LOCK: Final = 0x71DE_0004
 _CHANNEL: Final = "tidelog_projectors"
 _HURRY: Final = "hurry"
-"""The payload that also ends a projector's pauses between batches. Up to 0.10.0, projectors only wake up."""
+"""The payload that also ends a projector's pauses between batches."""
 _AWAKE_SECONDS: Final = 0.2
 """After a notification, projectors hold nothing back for this long."""
 _REPEAT_SECONDS: Final = 0.1

@@ -291,15 +291,12 @@ async def test_jobs_that_join_the_list_during_a_cancel_are_only_counted():
             await h.client.jobs(queue="other").cancel(after=first.after)
 
 
-@pytest.mark.parametrize("is_confirmed", [False, True])
-async def test_a_cancel_continues_at_the_cursor_of_a_list(is_confirmed):
-    """Release 0.8.0 returned such cursors. With a snapshot, they begin with the number of jobs so far."""
+async def test_a_cancel_continues_at_the_cursor_of_a_dry_run():
     async with Harness(app) as h:
         ids = [await h.enqueue(waits.job(), delay=delay) for delay in (1, 2, 2, 2, 3)]
         jobs = h.client.jobs(until=h.now + timedelta(minutes=1))
         after = (await jobs.cancel(dry_run=True, limit=2)).after
-        snapshot = (await jobs.cancel(dry_run=True)).snapshot if is_confirmed else None
-        result = await jobs.cancel(after=f"2.{after}" if is_confirmed else after, snapshot=snapshot)
+        result = await jobs.cancel(after=after)
         assert (result.done, result.changed, result.newer, result.after) == (3, 0, 0, None)
         assert live(h) == {max(ids[1:4]), ids[4]}
 

@@ -172,9 +172,8 @@ async def test_only_the_caller_can_read_the_output_and_needs_no_postgres(log, en
     output, _ = await asyncio.gather(client.call("work", key="a"), succeed(log, engine))
     assert (output, log.appends[0]) == ("confidential", 2)
     for guess in (None, engine.jobs["default/a"].enqueue_command_id):
-        for field in ("secret", "result_secret"):
-            reply = await client.execute(WatchJob(job_id="default/a", **{field: guess}))
-            assert (reply.state, reply.sealed) == ("Succeeded", None)
+        reply = await client.execute(WatchJob(job_id="default/a", result_secret=guess))
+        assert (reply.state, reply.sealed) == ("Succeeded", None)
     reader = await log.reader({TopicPartition(TOPICS.replies, each): 0 for each in range(REPLY_PARTITIONS)})
     replies = b"".join(record.value for record in await reader.read(max_records=100, timeout=1))
     assert b"sealed" in replies
@@ -236,12 +235,12 @@ async def test_a_lost_reply_is_asked_for_again(log, engine, client, monkeypatch)
     assert (output, losses) == ("confidential", [])
 
 
-@pytest.mark.parametrize("fault", ["no reply", "older engine", "no secret"])
+@pytest.mark.parametrize("fault", ["no reply", "rejected", "no secret"])
 async def test_postgres_has_the_output_that_the_engine_does_not_send(log, engine, monkeypatch, fault):
     monkeypatch.setattr("tidelog.client.methods.results._HEAD_START", 60 if fault == "no secret" else 0)
     if fault == "no reply":
         engine.loses = lambda reply: isinstance(reply, WatchReply)
-    elif fault == "older engine":
+    elif fault == "rejected":
         monkeypatch.delitem(COMMANDS_BY_TYPE, "watch_job")
     async with reading_client(log, engine) as (client, table):
         call = client.call(NewJob("work", key="a")) if fault == "no secret" else client.call("work", key="a")

@@ -14,7 +14,6 @@ from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND
 from tidelog_events.states import JobState
 from tidelog_postgres.errors import InvalidQuery
-from tidelog_postgres.paging import write_cursor
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
 from tidelog_projections.read.archive import page
@@ -76,11 +75,9 @@ async def test_the_archive_applies_every_filter(archiving: Projection) -> None:
 
     period = JobFilter(since=START - 1, until=START + 1)
     first = await archiving.read(page, period, limit=1)
-    key = (first.jobs[0].purged_at, "default/b", first.jobs[0].record.enqueue_sequence)
-    # A relative time is later on the next page. The cursors of 0.8.0 belong to the exact times.
-    for filters, after in ((replace(period, since=START), first.after), (period, write_cursor(key, period))):
-        [last] = (await archiving.read(page, filters, after=after)).jobs
-        assert last.record.job_id == "default/a"
+    # A relative time is later on the next page.
+    [last] = (await archiving.read(page, replace(period, since=START), after=first.after)).jobs
+    assert last.record.job_id == "default/a"
 
 
 async def test_the_archive_is_read_in_pages_by_filter_and_tag(archiving: Projection) -> None:

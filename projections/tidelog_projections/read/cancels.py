@@ -7,18 +7,19 @@
 | `children` | the jobs that some jobs wait for in calls |
 | `earlier_states` | the states of jobs at a snapshot |
 
-A role may cancel with only the rights to list jobs. So without further rights, the last three find nothing.
+The order of a cancel depends on `waiters`, so a role without its grants is refused. If a role may not read
+steps or history, the last two queries find nothing, and the cancel reports the jobs that it cannot follow.
 """
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final
 
 from asyncpg import InsufficientPrivilegeError
 
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.states import JobState
+from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.read.access import READABLE_AUDIT, Readable
 from tidelog_projections.read.jobs import (
     SUMMARY_COLUMNS,
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from tidelog_postgres.connection import Connection
-
-_logger = logging.getLogger(__name__)
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
@@ -111,14 +110,17 @@ async def waiters(
     """The jobs that wait for each of some jobs, and those that wait for these in turn.
 
     They are a job's caller, its batch and its dependents. The first job of an order key has the whole line.
+
+    Raises:
+        ProjectionRefused: the role may not read them.
     """
     try:
         rows = await connection.fetch(_WAITERS, list(job_ids), only_callers)
     except InsufficientPrivilegeError as error:
-        _logger.warning(
-            "This cancel may start jobs that wait for others (%s). Grant the role SELECT there.", error
-        )
-        return {}
+        raise ProjectionRefused(
+            f"The cancel cannot find the jobs that wait for others, and might start them: {error}. Grant the "
+            "role SELECT on tidelog.jobs and tidelog.job_dependencies"
+        ) from error
     return {row[0]: row[1] for row in rows}
 
 
@@ -146,13 +148,6 @@ async def earlier_states(
     query = _EARLIER_STATES + _NOT_BEGUN_SINCE if unless_begun else _EARLIER_STATES
     try:
         rows = await connection.fetch(query, list(sequences), list(sequences.values()), unless_tagged)
-    except InsufficientPrivilegeError as error:
-        found = (
-            await earlier_states(connection, sequences, unless_tagged=unless_tagged) if unless_begun else {}
-        )
-        if found:
-            _logger.warning(
-                "This cancel may take jobs that have begun (%s). Grant the role SELECT there.", error
-            )
-        return found
+    except InsufficientPrivilegeError:
+        return {}
     return {row["job_id"]: JobState(row["state"]) for row in rows}

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-from asyncpg import InsufficientPrivilegeError
 
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant
@@ -98,9 +95,7 @@ async def job_past(connection: Connection, job_id: JobId) -> JobPast | None:
         record, steps = await queries.job(connection, job_id), await job_steps(connection, job_id)
         if record is None or record.state.is_terminal or not (steps or record.wait):
             return None
-        requeues = 0
-        with suppress(InsufficientPrivilegeError):  # a role may have only the grants that 0.5.0 needed
-            requeues = await connection.fetchval(_REQUEUES, job_id, record.enqueued_at)
+        requeues = await connection.fetchval(_REQUEUES, job_id, record.enqueued_at)
         return JobPast(record, steps, requeues > 0)
 
 

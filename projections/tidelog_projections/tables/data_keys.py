@@ -141,7 +141,7 @@ async def marks(connection: Connection, names: Sequence[str]) -> list[tuple[str,
     from asyncpg import InsufficientPrivilegeError
 
     rows = await connection.fetch("SELECT name, key_ids FROM tidelog.erasures WHERE name = ANY($1)", names)
-    with suppress(InsufficientPrivilegeError):  # a role may have only the grants that 0.4.0 asked for
+    with suppress(InsufficientPrivilegeError):  # the contract asks for no grant on `earlier_keys`
         rows += await connection.fetch(_EARLIER, names)
     return [(name, key_ids) for name, key_ids in rows]
 

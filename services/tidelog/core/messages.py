@@ -191,7 +191,7 @@ class StartChild(CallMessage):
     created again under an id that was purged.
 
     With `gives_up`, a job above the child undoes its work, so the child is cancelled first, even if it is a
-    dead letter. That is a field of this message because an engine of 0.7.0, which ignores it, still answers.
+    dead letter.
     """
 
     TYPE = "start_child"

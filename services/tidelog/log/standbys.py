@@ -28,8 +28,7 @@ def share_out(
 ) -> tuple[dict[int, str], dict[str, Duties]]:
     """The owner of each partition, and the duties of each member.
 
-    If a member keeps no copies, the owners are those of `assign`, and nobody has duties. Earlier releases
-    compute the same owners, so the members of a mixed group do not undo each other's assignments.
+    If a member keeps no copies, the owners are those of `assign`, and nobody has duties.
     """
     keepers = {name: copies for name, copies in sorted(members.items()) if copies is not None}
     if not keepers or len(keepers) < len(members):

@@ -1,4 +1,4 @@
-"""Group members whose caller's event loop is busy or hangs, and those of earlier releases."""
+"""Group members whose caller's event loop is busy or hangs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from errno import EMFILE
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, poll_members_until
 
 from tidelog.log.kafka.log import KafkaLog
@@ -70,29 +68,3 @@ async def test_a_member_whose_caller_hangs_leaves_and_joins_again(
     async with asyncio.timeout(SECONDS):
         while not await members(log, group):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-
-
-@pytest.mark.parametrize("is_old_leader", [True, False])
-async def test_a_group_is_shared_with_members_of_earlier_releases(
-    kafka_address: str, cluster: KafkaCluster, log: Log, *, is_old_leader: bool
-) -> None:
-    """0.1 and 0.2 have only the range assignor. The first member of a group leads it."""
-    topic = await cluster.new_topic(4)
-    old = AIOKafkaConsumer(
-        topic,
-        bootstrap_servers=kafka_address,
-        group_id=topic,
-        partition_assignment_strategy=[RangePartitionAssignor],
-        heartbeat_interval_ms=100,
-    )
-    if is_old_leader:
-        await old.start()
-    new = await log.join(topic, topic)
-    if not is_old_leader:
-        await poll_members_until(lambda: len(new.assignment) == 4, new)
-        await old.start()
-    try:
-        await poll_members_until(lambda: len(new.assignment) == len(old.assignment()) == 2, new)
-        assert new.assignment | {tp.partition for tp in old.assignment()} == {0, 1, 2, 3}
-    finally:
-        await old.stop()

@@ -34,7 +34,6 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
 from tidelog_events.states import TERMINAL_STATES
-from tidelog_postgres.errors import ProjectionRefused
 from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 
@@ -108,19 +107,11 @@ class BulkRun:
         cancellation = Cancellation(self.access, self.filters, self.actor, self._prefix)
         if self.after is not None and self.after.startswith(CURSOR_MARK):
             cancellation.resume(self.after, known)
-        else:  # the cursor of a dry run or of an earlier release says where in the list to begin
-            try:
-                positions = await self.access.positions()
-            except ProjectionRefused as error:  # a role may have only the grants that 0.8.0 needed
-                _logger.warning("This cancel may miss jobs, or start jobs that wait for others. %s", error)
-                await self._go_through(known)
-                return
-            first = (
-                _Selection(self.after) if known is None else _Confirmed(known, self.after, JobOrder.LATEST)
-            )
-            snapshot = known or BulkSnapshot.take(CANCEL.name, self.filters, positions)
-            snapshot = msgspec.structs.replace(snapshot, start=first.cursor)
-            cancellation.begin(snapshot, first.found, is_confirmed=known is not None)
+        elif known is not None:
+            cancellation.begin(known, is_confirmed=True)
+        else:  # the cursor of a dry run says where in the list to begin
+            positions = await self.access.positions()
+            cancellation.begin(BulkSnapshot.take(CANCEL.name, self.filters, positions, start=self.after))
         async for total in cancellation.run(self._total, self.limit):
             self._report(total)
 

@@ -22,7 +22,7 @@ from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
 from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, Report, ReturnedOutcome, SignalJob, StepCommand
 from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
-from tidelog_events.jsontext import NULL, JsonBytes, loads
+from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.steps import (
@@ -67,23 +67,11 @@ def new_step(decision: Decision, command: RecordStep) -> Job | None:
             decision.reply(command, Result.CALL_REFUSED, StepReply, message=f"{command.name} is taken")
             return None
         _cancel_calls(decision, command, job)
-        steps = job.journal.values()
-        if _is_poll(command):
-            missed = (*job.journal.missed_before(steps[-1].name, job.attempt), steps[-1])
-        else:
-            missed = job.journal.missed_before(command.name, job.attempt)
-        step = next(each for each in steps if each.name == command.name)
+        missed = job.journal.missed_before(command.name, job.attempt)
+        step = next(each for each in job.journal.values() if each.name == command.name)
         decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
         return None
     return job
-
-
-def _is_poll(command: RecordStep) -> bool:
-    """Whether a worker of 0.5.0 asks for the newest records, by repeating a call without its child.
-
-    Such a command never records anything, since no call can begin without a child.
-    """
-    return command.kind is StepKind.CALL and command.value == NULL and command.handler_version is not None
 
 
 def record_value(

@@ -111,8 +111,8 @@ class DirtyJobs:
     def track(self, job: Job, event: JobEvent) -> None:
         """Write the job's entry in the next transaction, or make the job dirty if that is enough.
 
-        Only jobs with an order key defer their release. Other jobs may be taken over by an engine of 0.2.0,
-        which assumes that every `released` was written. Their release also changes the gates in their entry.
+        Only jobs with an order key defer their release. The release of another job also changes the gates
+        in its entry.
         """
         if not _is_deferrable(event) or (type(event) is Released and job.order_key is None):
             self._jobs.changed[event.job_id] = None

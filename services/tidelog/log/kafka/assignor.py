@@ -14,7 +14,7 @@ from tidelog.log.standbys import share_out
 
 _VERSION: Final = 0
 _NO_PARTITION: Final = -1
-"""A member that is warming declines this. So even a leader of 0.7.0 gives it no new partitions."""
+"""A member that is warming declines this. So it gets no new partitions even if others keep no copies."""
 
 
 class _Share(msgspec.Struct):
@@ -35,9 +35,8 @@ class _Share(msgspec.Struct):
 class StickyAssignor:
     """The assignor of one member. Each member tells the group's leader which partitions it has.
 
-    It has the name of Kafka's range assignor, which releases before 0.3 use. A group needs a name that all
-    its members know, and aiokafka joins once for each name that it offers, so it cannot offer two. An older
-    leader ignores the shares and assigns ranges; an older member reports no share.
+    It has the name of Kafka's range assignor, and that name cannot change: a group needs a name that all its
+    members know, also during an upgrade, and aiokafka joins once for each name that it offers.
 
     Attributes:
         declined, copies: as in `Member.decline` and `Member.announce`. The next rebalance sends them.
