@@ -10,7 +10,7 @@ COPY projections projections
 COPY services services
 # All extras except `embedded`: without TIDELOG_POSTGRES, it would keep jobs on a disk that ends with the container.
 RUN python -m venv /opt/tidelog && /opt/tidelog/bin/pip install --no-cache-dir \
-    '.[django,encryption,faust,fsspec,jwt,kafka,mcp,metrics,monitor,otel,reload,webhook]'
+    '.[django,faust,fsspec,jwt,kafka,mcp,metrics,monitor,otel,reload,webhook]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/tidelog /opt/tidelog

@@ -61,7 +61,7 @@ CHANGING = [
 ]
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""
-OTHERS = {"init", "doctor", "rebuild", "move-log", "restore", "replay", "demo", "outbox", "stats", "rewrap"}
+OTHERS = {"init", "doctor", "rebuild", "move-log", "restore", "replay", "demo", "outbox", "rewrap"}
 OTHERS |= {"asyncapi", "enqueue-lost", "repeat-lost"}
 
 
