@@ -36,7 +36,7 @@ import asyncio
 import os
 import time
 
-from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Snooze
+from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Snooze, StrictContext
 
 app = App()
 not_an_app = 1
@@ -91,7 +91,7 @@ async def twice(ctx: JobContext, parent: str) -> str:
 
 
 @app.job("order", queue="greetings")
-async def order(ctx: JobContext) -> None:
+async def order(ctx: StrictContext) -> None:
     await ctx.step("charge", str, f"card-{ctx.attempt}")
     if ctx.cursor is None:
         ctx.save_cursor("polled")
@@ -102,8 +102,8 @@ async def order(ctx: JobContext) -> None:
 
 
 @app.job("review", queue="greetings", retry=Retry(max_attempts=1))
-async def review(ctx: JobContext) -> None:
-    await asyncio.gather(ctx.wait_for("legal", timeout=3600), ctx.wait_for("finance", timeout=3600))
+async def review(ctx: StrictContext) -> None:
+    await ctx.gather(ctx.wait_for("legal", timeout=3600), ctx.wait_for("finance", timeout=3600))
     await ctx.wait_for("board", timeout=0 if ctx.attempt > 1 else 3600)
 
 

@@ -16,7 +16,7 @@ from tests.one_process import OnRealLog
 from tests.providers.roles import reader_of
 from tests.providers.waiting import until
 
-from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Settings
+from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Settings, StrictContext
 from tidelog.client import freshness
 from tidelog.log.address import open_log
 from tidelog.log.port import LogError
@@ -204,7 +204,7 @@ async def test_a_handler_sees_the_members_and_steps_of_other_jobs(postgres_dsn):
         seen = []
 
         @site.app.job("charge", queue=FAR)
-        async def charge(ctx: JobContext) -> None:
+        async def charge(ctx: StrictContext) -> None:
             await ctx.step("card", int)
 
         @site.app.job("members", queue=NEAR)

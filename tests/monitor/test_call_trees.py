@@ -15,13 +15,13 @@ APP = """\
 import asyncio
 import os
 
-from tidelog import App, CallFailed, GiveUp, JobContext, Retry
+from tidelog import App, CallFailed, GiveUp, Retry, StrictContext
 
 app = App()
 
 
 @app.job("leaf", queue="vault", retry=Retry(max_attempts=1))
-async def leaf(ctx: JobContext, does: str) -> str:
+async def leaf(ctx: StrictContext, does: str) -> str:
     if does == "fail" and not os.path.exists(f"fixed-{ctx.job_id.partition('/')[2]}"):
         raise GiveUp("printer on fire")
     if does == "wait":
@@ -39,17 +39,17 @@ async def leaf(ctx: JobContext, does: str) -> str:
 
 
 @app.job("calls", queue="front")
-async def calls(ctx: JobContext, children: dict[str, dict], nap: bool = False) -> int:
+async def calls(ctx: StrictContext, children: dict[str, dict], nap: bool = False) -> int:
     waits = [ctx.sleep("nap", 3600)] if nap else []
     for key, child in children.items():
         options = dict(child)
         job = calls.job(options.pop("children")) if "children" in child else leaf.job(options.pop("does"))
         waits.append(ctx.call(key, job, key=key, **options))
-    return len(await asyncio.gather(*waits))
+    return len(await ctx.gather(*waits))
 
 
 @app.job("falls-back", queue="front")
-async def falls_back(ctx: JobContext) -> str:
+async def falls_back(ctx: StrictContext) -> str:
     try:
         return await ctx.call("card", leaf.job("fail"), key="card")
     except CallFailed:
@@ -57,7 +57,7 @@ async def falls_back(ctx: JobContext) -> str:
 
 
 @app.job("gives-up", queue="front")
-async def gives_up(ctx: JobContext) -> None:
+async def gives_up(ctx: StrictContext) -> None:
     try:
         await ctx.call("courier", leaf.job("fail"))
     except CallFailed as error:
@@ -65,12 +65,12 @@ async def gives_up(ctx: JobContext) -> None:
 
 
 @app.job("misspells", queue="front")
-async def misspells(ctx: JobContext) -> None:
+async def misspells(ctx: StrictContext) -> None:
     await ctx.call("typo", "laef", queue="vault", key="typo")
 
 
 @app.job("typed", queue="front")
-async def typed(ctx: JobContext) -> None:
+async def typed(ctx: StrictContext) -> None:
     await ctx.step(f"call{ctx.job_id[:0]}", str)
     await ctx.call("first", leaf.job("nothing"))
     await ctx.call("second", "leaf", {"does": "wait"}, queue="vault")

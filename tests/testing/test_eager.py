@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session, SessionTransaction
 
-from tidelog import App, JobContext, current_job, outbox
+from tidelog import App, JobContext, StrictContext, current_job, outbox
 from tidelog.testing import Harness, HarnessError, SyncHarness
 
 app = App()
@@ -25,7 +25,7 @@ def start() -> None:
 
 
 @app.job("approve")
-async def approve(ctx: JobContext) -> int:
+async def approve(ctx: StrictContext) -> int:
     return await ctx.call("double", double.job(await ctx.wait_for("number", int, timeout=60)))
 
 

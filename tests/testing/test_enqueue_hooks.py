@@ -8,17 +8,7 @@ from uuid import UUID
 
 import pytest
 
-from tidelog import (
-    App,
-    DefinitionError,
-    InvalidCommand,
-    JobContext,
-    NewJob,
-    StrictContext,
-    Workflow,
-    current_job,
-    outbox,
-)
+from tidelog import App, DefinitionError, InvalidCommand, NewJob, StrictContext, Workflow, current_job, outbox
 from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness, SyncHarness
 
@@ -56,17 +46,16 @@ def test_every_enqueue_runs_the_hook_once_in_the_thread_of_its_caller(app, whose
         assert [int(h.get(each.job_id).output_value) for each in h.jobs()] == [0, 1, 2, *range(2, 12)]
 
 
-@pytest.mark.parametrize("context", [JobContext, StrictContext])
-async def test_a_tag_survives_a_retry_and_reaches_the_jobs_that_a_job_starts(app, whose, context):
+async def test_a_tag_survives_a_retry_and_reaches_the_jobs_that_a_job_starts(app, whose):
     tenant = ContextVar("tenant")
     app.on_enqueue(lambda: {"tenant": job.tag("tenant") if (job := current_job()) else tenant.get()})
 
     @app.job("plain")
-    def plain(ctx: context):
+    def plain(ctx: StrictContext):
         return ctx.call_blocking("call", whose.job(), tags=["label"])
 
     @app.job("first")
-    async def first(ctx: context):
+    async def first(ctx: StrictContext):
         if ctx.attempt == 1:
             raise ConnectionError
         seen = [await ctx.step("thread", whose.function), await ctx.call("call", plain.job())]

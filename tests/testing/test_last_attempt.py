@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tidelog import App, GiveUp, JobContext, Retry, Snooze, TryAgain
+from tidelog import App, GiveUp, Retry, Snooze, StrictContext, TryAgain
 from tidelog.testing import Harness
 
 
@@ -15,7 +15,7 @@ async def test_a_handler_can_tell_its_last_attempt_after_waits(expires_in, expec
     app, seen = App(), []
 
     @app.job("ship", retry=Retry(max_attempts=3, delays=[10]))
-    async def ship(ctx: JobContext) -> None:
+    async def ship(ctx: StrictContext) -> None:
         await ctx.sleep("cool-off", 1)
         if ctx.attempt == 2:
             raise Snooze(delay=1)

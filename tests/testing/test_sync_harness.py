@@ -13,7 +13,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from tidelog import App, JobContext, Retry, outbox
+from tidelog import App, JobContext, Retry, StrictContext, outbox
 from tidelog.testing import Harness, HarnessError, SyncHarness
 
 
@@ -63,7 +63,7 @@ def test_each_plain_step_runs_in_the_thread_of_the_test():
     app = App()
 
     @app.job("steps")
-    async def steps(ctx: JobContext) -> list[int]:
+    async def steps(ctx: StrictContext) -> list[int]:
         return [await ctx.step(f"step {number}", threading.get_ident) for number in range(10)]
 
     with SyncHarness(app) as h:

@@ -25,6 +25,7 @@ from tidelog import (
     Retry,
     Sink,
     Source,
+    StrictContext,
     TidelogError,
 )
 from tidelog.admin.asyncapi import asyncapi
@@ -45,7 +46,7 @@ def shop(source: Source | str = "orders", sink: Sink | str = "shipments", app: A
     app = app or App()
 
     @app.job("ship", source=source, sink=sink, retry=Retry(max_attempts=2))
-    async def ship(ctx: JobContext, order: Order, carrier: str = "post") -> dict[str, object]:
+    async def ship(ctx: StrictContext, order: Order, carrier: str = "post") -> dict[str, object]:
         return {"order": order.id, "by": await ctx.step("book", str, carrier)}
 
     return app, ship

@@ -90,7 +90,7 @@ class Kind(StrEnum):
     CALLING = "calling"
     """It calls jobs side by side, in its own queue and the next. One fails, and one calls jobs itself."""
     STRICT = "strict"
-    """A strict handler with a fallback, many branches that share a list, a race and calls behind a limit."""
+    """It has a fallback, many branches that share a list, a race and calls behind a limit."""
     SAGA = "saga"
     """It records undos. The client or its handler may cancel it."""
     BOOKING = "booking"
@@ -212,9 +212,9 @@ async def _step(ctx: JobContext, name: str, seconds: float) -> int:
 
 
 @app.job(Kind.STEPPED, queue=QUEUES[0], retry=RETRY)
-async def run_in_steps(ctx: JobContext, seconds: float) -> int:
+async def run_in_steps(ctx: StrictContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
-        await asyncio.gather(*(ctx.step(name, _step, ctx, name, seconds / 3) for name in "ab"))
+        await ctx.gather(*(ctx.step(name, _step, ctx, name, seconds / 3) for name in "ab"))
         ctx.save_cursor(ctx.attempt)
         await ctx.sleep("nap", seconds / 3)
         await ctx.wait_for(SIGNAL, timeout=86_400)
@@ -223,14 +223,19 @@ async def run_in_steps(ctx: JobContext, seconds: float) -> int:
 
 
 @app.job(Kind.CALLING, queue=QUEUES[0], retry=RETRY)
-async def call_others(ctx: JobContext, seconds: float, depth: int = 1) -> int:
+async def call_others(ctx: StrictContext, seconds: float, depth: int = 1) -> int:
+    async def call_failing() -> CallFailed | None:
+        try:
+            return await ctx.call("failing", fail.job(0.0), queue=_next_queue(ctx.queue))
+        except CallFailed as error:
+            return error
+
     with recorded(_journal(), ctx):
         other = call_others.job(0.0, depth - 1) if depth else run_in_thread.job(0.0)
-        *outputs, failure = await asyncio.gather(
+        *outputs, failure = await ctx.gather(
             ctx.call("near", run_async.job(seconds), queue=ctx.queue),
             ctx.call("far", other, queue=_next_queue(ctx.queue)),
-            ctx.call("failing", fail.job(0.0), queue=_next_queue(ctx.queue)),
-            return_exceptions=True,
+            call_failing(),
         )
         if not (isinstance(failure, CallFailed) and all(type(each) is int for each in outputs)):
             raise GiveUp(f"the calls gave {outputs} and {failure!r}")

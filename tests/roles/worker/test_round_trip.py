@@ -46,7 +46,16 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel
 
-from tidelog import App, DefinitionError, InvalidArguments, JobContext, JobState, Workflow, returning
+from tidelog import (
+    App,
+    DefinitionError,
+    InvalidArguments,
+    JobContext,
+    JobState,
+    StrictContext,
+    Workflow,
+    returning,
+)
 from tidelog.testing import Harness
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -345,11 +354,11 @@ async def test_a_step_returns_its_bytes_unchanged_or_fails():
     app, raw = App(), b"%PDF\xff"
 
     @app.job("read")
-    async def read(ctx: JobContext) -> Base64Bytes:
+    async def read(ctx: StrictContext) -> Base64Bytes:
         return await ctx.step("file", returning(Base64Bytes, lambda: raw))
 
     @app.job("attach")
-    async def attach(ctx: JobContext) -> None:
+    async def attach(ctx: StrictContext) -> None:
         await ctx.step("file", returning(Attachment, lambda: {"content": b"some text"}))
 
     async with Harness(app) as h:

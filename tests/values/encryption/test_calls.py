@@ -4,7 +4,7 @@ import asyncio
 
 from tests.values.encryption.test_jobs import MARK, NAME, log_of, shop
 
-from tidelog import JobContext
+from tidelog import StrictContext
 from tidelog.encryption import KeyStoreUnavailable, MemoryKeyStore
 from tidelog.testing import Harness
 
@@ -17,10 +17,10 @@ def calling_shop():
         return name, 1
 
     @app.job("order")
-    async def order(ctx: JobContext, name: str, key_of_child: str | None = None) -> list[object]:
+    async def order(ctx: StrictContext, name: str, key_of_child: str | None = None) -> list[object]:
         try:
             # The slow step lets the first output arrive during the attempt. The second comes with a grant.
-            first, _ = await asyncio.gather(
+            first, _ = await ctx.gather(
                 ctx.call("first", label.job(name), data_key=key_of_child), ctx.step("slow", asyncio.sleep, 1)
             )
         except Exception:  # noqa: BLE001
@@ -83,8 +83,8 @@ async def test_children_with_an_order_key_have_the_order_of_their_calls(monkeypa
         ran.append(n)
 
     @app.job("all")
-    async def call_all(ctx: JobContext) -> None:
-        await asyncio.gather(
+    async def call_all(ctx: StrictContext) -> None:
+        await ctx.gather(
             *(ctx.call(str(n), note.job(n), order_key="k", data_key=f"user-{n}") for n in range(3))
         )
 

@@ -32,7 +32,7 @@ ERASED, KEPT, CONTROL = "Quillfeather", "Marchbanks", "Plainweather"
 VAULT = f"""\
 import logging
 
-from tidelog import App, JobContext, ObserverContext, Retry
+from tidelog import App, JobContext, ObserverContext, Retry, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 app = App(encryption=Encryption(Keys({{"2026-12": {KEY!r}}}), cache=0))
@@ -45,13 +45,13 @@ def export(ctx: JobContext, name: str) -> str:
 
 
 @app.job("fail", retry=Retry(max_attempts=1))
-async def fail(ctx: JobContext, name: str) -> None:
+async def fail(ctx: StrictContext, name: str) -> None:
     ctx.save_cursor(await ctx.step("find", lambda: f"found {{name}}"))
     raise LookupError(f"no address of {{name}}")
 
 
 @app.job("refund")
-async def refund(ctx: JobContext) -> object:
+async def refund(ctx: StrictContext) -> object:
     return await ctx.wait_for("account", timeout=600)
 
 

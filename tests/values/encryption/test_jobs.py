@@ -26,6 +26,7 @@ from tidelog import (
     Schedule,
     Settings,
     Signal,
+    StrictContext,
     Workflow,
 )
 from tidelog.client.building.checking import check_command
@@ -466,7 +467,7 @@ async def test_steps_the_cursor_and_signals_for_a_handler_are_encrypted_and_eras
         return f"paid by {name}"
 
     @app.job("order")
-    async def order(ctx: JobContext, name: str) -> list[object]:
+    async def order(ctx: StrictContext, name: str) -> list[object]:
         receipt = await ctx.step("pay", pay, name)
         if ctx.cursor is None:
             with pytest.raises(ValueError, match=r"the limit is 6\d\d\d\."):
@@ -476,7 +477,7 @@ async def test_steps_the_cursor_and_signals_for_a_handler_are_encrypted_and_eras
         return [receipt, ctx.cursor, await ctx.wait_for("approval", timeout=60)]
 
     @app.job("picky")
-    async def picky(ctx: JobContext) -> None:
+    async def picky(ctx: StrictContext) -> None:
         await ctx.wait_for("approval", Customer, timeout=60)
 
     @app.observer("steps", types=["step_recorded", "job_signalled", "cursor_saved"], wire_names=["order"])
@@ -517,7 +518,7 @@ async def test_a_worker_without_encryption_gives_no_signal_in_an_envelope_to_a_h
     app = App()
 
     @app.job("order")
-    async def order(ctx: JobContext) -> object:
+    async def order(ctx: StrictContext) -> object:
         return await ctx.wait_for("approval", timeout=60)
 
     async with Harness(app) as h:
@@ -536,7 +537,7 @@ async def test_signals_that_are_passed_on_as_commands_are_encrypted():
     app = shop()
 
     @app.job("order")
-    async def order(ctx: JobContext) -> object:
+    async def order(ctx: StrictContext) -> object:
         return [ctx.signal, await ctx.wait_for("name", timeout=60), await ctx.wait_for("nothing", timeout=60)]
 
     async with Harness(app) as h:

@@ -14,7 +14,7 @@ import pytest
 from tests.values.encryption import contract
 from tests.values.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
 
-from tidelog import App, InvalidCommand, JobContext, NewJob, ObserverContext, Signal, outbox
+from tidelog import App, InvalidCommand, JobContext, NewJob, ObserverContext, Signal, StrictContext, outbox
 from tidelog.encryption import DataKeyErased, MemoryKeyStore
 from tidelog.observer.log_line import log_line
 from tidelog.testing import Harness
@@ -85,7 +85,7 @@ def careless(read):
     app = shop()
 
     @app.job("parent")
-    async def parent(ctx: JobContext, name: str) -> str:
+    async def parent(ctx: StrictContext, name: str) -> str:
         return await ctx.step("name", lambda: name)
 
     def name_of(error):
@@ -158,13 +158,13 @@ async def test_a_worker_without_the_key_reads_states_but_no_values(keys, cause):
         with suppress(Exception):
             seen.append(getattr(await ctx.client.get(PARENT), field))
 
-    @app.job("lenient")
-    def lenient(key: str = "", data: str = "") -> None:
+    @app.job("tolerant")
+    def tolerant(key: str = "", data: str = "") -> None:
         seen.append(data)
 
     async with Harness(app) as h:
-        envelope = contract.encrypt(NEW, "new", b"{}", "payload", "default", "lenient")
-        await enqueue_as_is(h, "lenient", PARENT, envelope)
+        envelope = contract.encrypt(NEW, "new", b"{}", "payload", "default", "tolerant")
+        await enqueue_as_is(h, "tolerant", PARENT, envelope)
         await h.run_due()
         state, value = [await h.enqueue("read", {"field": field}) for field in ("state", "payload_value")]
         await h.run_until_idle()

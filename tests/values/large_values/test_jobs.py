@@ -55,12 +55,11 @@ async def stored(harness):
     return {each: await store.get(each) for each in await store.ids()}
 
 
-@pytest.mark.parametrize("context", [JobContext, StrictContext])
-async def test_every_kind_of_value_arrives_and_none_is_in_the_log(app, context):
+async def test_every_kind_of_value_arrives_and_none_is_in_the_log(app):
     seen = []
 
     @app.job("all")
-    async def everything(ctx: context, text: str) -> str:
+    async def everything(ctx: StrictContext, text: str) -> str:
         step = await ctx.step("step", lambda: text + "s")
         call = await ctx.call("call", app.echo.job(text=step + "c"))
         named = await ctx.call("named", "echo", {"text": call + "n"})
@@ -140,11 +139,10 @@ async def test_many_middle_sized_values_end_no_job(app):
         assert len(harness.jobs(wire_name="echo", state="Succeeded")) == 160
 
 
-@pytest.mark.parametrize("context", [JobContext, StrictContext])
 @pytest.mark.slow
-async def test_memory_does_not_grow_with_the_steps_that_a_replay_skips(app, context):
+async def test_memory_does_not_grow_with_the_steps_that_a_replay_skips(app):
     @app.job("pages")
-    async def pages(ctx: context) -> int:
+    async def pages(ctx: StrictContext) -> int:
         total = sum([len(await ctx.step(f"page-{n}", lambda: "x" * 1_100_000)) for n in range(30)])
         await ctx.sleep("replay", 1)
         return total
@@ -176,18 +174,17 @@ async def test_a_large_signal_reaches_a_handler_that_is_running(app):
         assert (job.attempt, job.output_value) == (1, BIG)
 
 
-@pytest.mark.parametrize("context", [JobContext, StrictContext])
 @pytest.mark.parametrize("wire_name", ["async", "plain"])
-async def test_a_running_job_is_returned_if_the_store_fails_to_give_it_a_signal(context, wire_name, caplog):
+async def test_a_running_job_is_returned_if_the_store_fails_to_give_it_a_signal(wire_name, caplog):
     app = shop()
 
     @app.job("async")
-    async def on_loop(ctx: context) -> str:
+    async def on_loop(ctx: StrictContext) -> str:
         await ctx.step("work", lambda: ctx.sync_client.signal_job(ctx.job_id, "go", BIG))
         return await ctx.wait_for("go", str, timeout=60)
 
     @app.job("plain")
-    def in_thread(ctx: context) -> str:
+    def in_thread(ctx: StrictContext) -> str:
         ctx.step_blocking("work", lambda: ctx.sync_client.signal_job(ctx.job_id, "go", BIG))
         return ctx.wait_for_blocking("go", str, timeout=60)
 
@@ -204,7 +201,7 @@ async def test_the_download_of_a_signal_does_not_change_the_order_of_steps():
     app, orders, is_loading = shop(), [], asyncio.Event()
 
     @app.job("both")
-    async def both(ctx: JobContext) -> None:
+    async def both(ctx: StrictContext) -> None:
         async def send() -> None:
             await ctx.client.signal_job(ctx.job_id, "go", BIG)
 
@@ -213,7 +210,7 @@ async def test_the_download_of_a_signal_does_not_change_the_order_of_steps():
             orders[-1].append(name)
 
         orders.append([])
-        await asyncio.gather(step("first", send), step("second", is_loading.wait))
+        await ctx.gather(step("first", send), step("second", is_loading.wait))
         await ctx.sleep("replay", 1)
 
     async with Harness(app) as harness:
@@ -240,7 +237,7 @@ def test_an_outbox_sends_a_reference_only_to_the_installation_that_has_the_value
 
 async def test_data_that_looks_like_a_reference_stays_data(app):
     @app.job("mirror")
-    async def mirror(ctx: JobContext) -> dict:
+    async def mirror(ctx: StrictContext) -> dict:
         assert await ctx.step("step", lambda: LOOKALIKE) == ctx.signal == LOOKALIKE
         assert ctx.cursor in (None, LOOKALIKE)
         ctx.save_cursor(LOOKALIKE)
@@ -300,7 +297,7 @@ async def test_an_erasure_covers_the_large_values_of_a_job_and_its_follow_ups():
     app = shop(encrypts=True)
 
     @app.job("parent")
-    async def parent(ctx: JobContext, text: str) -> str:
+    async def parent(ctx: StrictContext, text: str) -> str:
         ctx.follow_up(app.echo.job(text=text), key="same", delay=10)
         ctx.follow_up(app.echo.job(text=text), key="other", delay=10, data_key="bob")
         return await ctx.step("copy", lambda: text)

@@ -91,7 +91,7 @@ async def test_by_default_even_a_long_outage_repeats_no_finished_work(app, slots
     assert runs == job_ids
 
 
-@pytest.mark.parametrize("kind", ["output", "plain output", "step", "lenient step", "follow-up", "child"])
+@pytest.mark.parametrize("kind", ["output", "plain output", "step", "caught step", "follow-up", "child"])
 @pytest.mark.parametrize("slots", [1, 4])
 @pytest.mark.slow
 async def test_a_store_that_keeps_failing_leaves_half_of_the_slots_to_other_jobs(encryption, kind, slots):
@@ -107,8 +107,8 @@ async def test_a_store_that_keeps_failing_leaves_half_of_the_slots_to_other_jobs
         runs[ctx.job_id] += 1
         return big
 
-    @app.job("lenient step")
-    async def lenient(ctx: JobContext) -> None:
+    @app.job("caught step")
+    async def catches(ctx: StrictContext) -> None:
         runs[ctx.job_id] += 1
         with suppress(Exception):
             await ctx.step("draw", lambda: big)
@@ -124,7 +124,7 @@ async def test_a_store_that_keeps_failing_leaves_half_of_the_slots_to_other_jobs
             ctx.follow_up(echo.job(big))
         return big if kind == "output" else None
 
-    if kind not in {"plain output", "lenient step"}:
+    if kind not in {"plain output", "caught step"}:
         app.job(kind)(strict)
     async with Harness(app, worker=WorkerSettings(concurrency=slots), raise_failures=True) as harness:
         large = [await harness.enqueue(kind) for _ in range(slots)]
