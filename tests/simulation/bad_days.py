@@ -116,7 +116,7 @@ class Day(Installation):
         self.finds_lock_files = True
         self.defects = {}
         self.workers = [host for host in self.hosts if host.startswith("worker")]
-        self.app = App(edition=2, redact=None)
+        self.app = App(redact=None)
         self.app.job("healthy", retry=site.retry)(_durable if site.has_steps else _healthy)
         self.app.job("poison", retry=site.retry)(_poison)
         self.client = None

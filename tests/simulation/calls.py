@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import orjson
-from tests.simulation.replays import is_race, is_strict
+from tests.simulation.replays import is_programmed, is_race
 from tests.torture.undos import begins_undos, unfinished_calls
 
 from tidelog.core.changelog import positions_in
@@ -84,7 +84,7 @@ class CallMessages:
             self._given_up.add(job.key)
         if isinstance(event, StepRecorded) and event.kind == "Output":
             self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
-        if isinstance(event, StepRecorded) and event.name.startswith("call#1:") and not is_strict(event):
+        if isinstance(event, StepRecorded) and event.name.startswith("call#1:") and not is_programmed(event):
             yield from _check_order(job, event.name.removeprefix("call#1:"))
         if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(
             job, event, self._created

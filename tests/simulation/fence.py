@@ -49,16 +49,24 @@ class Fence:
             self.note_takeover()
 
     def _believers(self, event):
-        """A worker also counts on a lease until its report is confirmed. That report may cause a grant."""
         installation = self._installation
-        phases = {Phase.RUNNING} if isinstance(event, Leased) else {Phase.RUNNING, Phase.REPORTED}
         return [
             process.host.name
             for process, driver in self._drivers.items()
             if process.is_alive
             for lease in driver._attempts._held.values()  # noqa: SLF001
             if lease.key.job_id == event.job_id
-            and lease.phase in phases
+            and _is_contradicted(lease, event)
             and lease.valid_until > installation.scheduler.now
             and lease.answered_until - installation.setup.lease > self._leapt_at
         ]
+
+
+def _is_contradicted(lease, event):
+    """A worker also counts on a lease until its report is confirmed.
+
+    But that report may cause a grant, and the lease of the new attempt may expire.
+    """
+    if lease.phase is Phase.REPORTED:
+        return isinstance(event, LeaseExpired) and event.attempt == lease.grant.attempt
+    return lease.phase is Phase.RUNNING

@@ -1,4 +1,4 @@
-"""The application: a lenient job whose arguments say what it does, and an observer. Both keep journals."""
+"""The application: jobs whose arguments say what they do, and an observer. All keep journals."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import suppress
 
 from tests.simulation.conditions import Fault
 from tests.simulation.ledger import Invariant
-from tests.torture.jobs import OBSERVED_STATES, SIGNAL, Kind
+from tests.torture.jobs import OBSERVED_STATES, RACE, SIGNAL, Kind
 from tests.torture.journal import record_step, recorded
 
-from tidelog import App, CallFailed, JobContext, ObserverContext, Retry, SignalTimeout, Snooze
+from tidelog import App, CallFailed, JobContext, ObserverContext, Retry, SignalTimeout, Snooze, StrictContext
 
 RETRY = Retry(max_attempts=1_000, delays=[0.5, 2])
 """An expired lease counts as an attempt, and faults must not use up the attempts of a job."""
@@ -25,13 +25,25 @@ app = App(redact=None)
 
 
 @app.job("scripted", retry=RETRY, timeout=TIMEOUT_SECONDS)
-async def scripted(
-    ctx: JobContext, script: str, seconds: float, other_queue: str, calls: dict | None = None
-) -> int:
-    """Work for some seconds, and do what the script says, after any `calls`.
+async def scripted(ctx: JobContext, script: str, seconds: float, other_queue: str) -> int:
+    """Work for some seconds, and do what the script says."""
+    return await _run_script(ctx, script, seconds, other_queue, None)
 
-    `ctx.state` is the installation.
-    """
+
+@app.job("durable", retry=RETRY, timeout=TIMEOUT_SECONDS)
+async def durable(
+    ctx: StrictContext, script: str, seconds: float, other_queue: str, calls: dict | None = None
+) -> int:
+    """As `scripted`, after any `calls`. It also has the script "steps"."""
+    return await _run_script(ctx, script, seconds, other_queue, calls)
+
+
+def handler_of(payload):
+    return durable if "calls" in payload or payload["script"] == "steps" else scripted
+
+
+async def _run_script(ctx, script, seconds, other_queue, calls):
+    """`ctx.state` is the installation."""
     ledger = ctx.state.ledger
     with recorded(ledger.handlers, ctx):
         if script in ("steps", "progress", "resume"):
@@ -90,10 +102,10 @@ async def _step(ctx: JobContext, name: str, seconds: float) -> int:
 
 
 async def _run_steps(ctx, seconds):
-    await asyncio.gather(*(ctx.step(name, _step, ctx, name, 1 + seconds / 2) for name in "ab"))
+    await ctx.gather(*(ctx.step(name, _step, ctx, name, 1 + seconds / 2) for name in "ab"))
     _save_cursor(ctx, ctx.attempt)
     ctx.state.ledger.waits.begin(ctx, "sleeps", 2 if seconds else 1)
-    await asyncio.gather(ctx.sleep("nap", 1), *([ctx.sleep("rest", 2)] if seconds else []))
+    await ctx.gather(ctx.sleep("nap", 1), *([ctx.sleep("rest", 2)] if seconds else []))
     ctx.state.ledger.waits.end(ctx, "sleeps")
     is_steered = f"/{Kind.STEERED}." in ctx.job_id
     with suppress(SignalTimeout):
@@ -110,7 +122,7 @@ async def _make_calls(ctx, how, children, catches):
     def call(name):
         payload, options = children[name]
         retry = Retry(max_attempts=options["retry"], delays=[0.5])
-        return ctx.call(name, scripted.job(**payload), **options | {"retry": retry})
+        return ctx.call(name, handler_of(payload).job(**payload), **options | {"retry": retry})
 
     async def checked(name):
         with suppress(*[CallFailed] * catches):
@@ -121,17 +133,12 @@ async def _make_calls(ctx, how, children, catches):
             await checked(name)
     elif how == "all":  # without a function around them, so that the job waits with `all_calls`
         with suppress(*[CallFailed] * catches):
-            for name, output in zip(children, await asyncio.gather(*map(call, children)), strict=True):
+            for name, output in zip(children, await ctx.gather(*map(call, children)), strict=True):
                 ledger.report(Invariant.CALLS, *ledger.calls.check_output(ctx, name, output))
     elif how == "beside a step":
-        await asyncio.gather(*map(checked, children), ctx.step("a", _step, ctx, "a", 1))
+        await ctx.gather(*map(checked, children), ctx.step("a", _step, ctx, "a", 1))
     else:
-        tasks = [*map(asyncio.create_task, [*map(checked, children), ctx.sleep("nap", 1.5)])]
-        try:
-            await next(asyncio.as_completed(tasks))
-        finally:
-            for task in tasks:
-                task.cancel()
+        await ctx.race(RACE, **{name: checked(name) for name in children}, nap=ctx.sleep("nap", 1.5))
     await ctx.step("c", _step, ctx, "c", 0)
 
 

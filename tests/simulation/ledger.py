@@ -18,7 +18,7 @@ from tests.core.log_checker import LogChecker, fields_of
 from tests.core.repair_checker import RepairChecker
 from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
-from tests.simulation.replays import Replays, is_strict
+from tests.simulation.replays import Replays, is_programmed
 from tests.simulation.sagas import features_of
 from tests.simulation.waits import Waits
 from tests.torture.audit import Audit
@@ -308,7 +308,7 @@ class Ledger:
             *fold.backlog.check(event),
         )
         self.report(Invariant.CALLS, *self.calls.check(event, job))
-        if is_strict(event):
+        if is_programmed(event):
             self.replays.check(event, job)
             self.occurred["sagas"].update(features_of(event, job))
 

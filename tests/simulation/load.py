@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from tests.simulation.jobs import NEVER, scripted
+from tests.simulation.jobs import NEVER, durable, handler_of, scripted
 from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
@@ -75,7 +75,8 @@ class Actor:
             payload["calls"] = calls
         options.setdefault("retry", Retry(max_attempts=1) if kind is Kind.FAILING else None)
         # By its wire name, the job gets the handler's policy only from a claim.
-        return NewJob(scripted.wire_name, payload, queue=queue or self.queue, key=self.key(kind), **options)
+        wire_name = handler_of(payload).wire_name
+        return NewJob(wire_name, payload, queue=queue or self.queue, key=self.key(kind), **options)
 
     def steered(self, script=None, **options):
         """A job that may well fail."""
@@ -299,7 +300,7 @@ async def steered_calls(actor):
     payload = {"script": rng.choice(["work", "gamble", "fail"]), "seconds": rng.choice([0, 1])}
     payload |= {"other_queue": "", "calls": actor.calls(tree, is_steered=True)}
     options |= {"queue": actor.queue, "key": tree, "workflow_id": tree, "retry": Retry(max_attempts=1)}
-    await actor.enqueue(NewJob(scripted.wire_name, payload, **options))
+    await actor.enqueue(NewJob(durable.wire_name, payload, **options))
     await _steer_tree(actor, tree)
 
 
@@ -317,7 +318,7 @@ async def wide_strict_job(actor):
 
 
 async def steered_strict_job(actor):
-    """As `steered_calls`, with a strict handler."""
+    """As `steered_calls`, with a random program."""
     rng, tree = actor.rng, actor.key(Kind.STEERED)
     programs = Programs(actor, tree)
     payload = {"program": programs.draw(2), "catches": rng.random() < 0.3, "gambles": True}

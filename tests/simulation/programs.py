@@ -9,7 +9,7 @@ import asyncio
 from itertools import count
 from random import Random
 
-from tests.simulation.jobs import NEVER, RETRY, TIMEOUT_SECONDS, app, hang_if_due, scripted
+from tests.simulation.jobs import NEVER, RETRY, TIMEOUT_SECONDS, app, handler_of, hang_if_due
 from tests.simulation.ledger import Invariant
 from tests.simulation.replays import WIRE_NAME
 from tests.torture.journal import recorded
@@ -194,7 +194,7 @@ class _Interpreter:
         self._checks.got(name, await self._bare_call(name, payload, options))
 
     def _bare_call(self, name, payload, options):
-        job = (strict if "program" in payload else scripted).job(**payload)
+        job = (strict if "program" in payload else handler_of(payload)).job(**payload)
         return self._ctx.call(name, job, **options | {"retry": Retry(options["retry"], delays=[0.5])})
 
     async def bare_calls(self, _name, nodes, limit):

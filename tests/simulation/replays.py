@@ -12,6 +12,7 @@ from itertools import takewhile
 
 import orjson
 from tests.torture.history import check_steps
+from tests.torture.jobs import RACE
 from tests.torture.undos import is_on_cancel
 
 from tidelog import StepFailed
@@ -21,22 +22,22 @@ WIRE_NAME = "programmed"
 FEATURES = ("replay", "expiry after a result", "requeue after a result", "second try", "race", "lingering")
 
 
-def is_strict(event):
+def is_programmed(event):
     return event.wire_name == WIRE_NAME
 
 
 def is_race(event):
-    return isinstance(event, StepRecorded) and event.name.startswith("race-")
+    return isinstance(event, StepRecorded) and event.name.startswith(RACE)
 
 
 def audit_steps(history, *args):
-    """The audit expects an attempt's number in each step, so `Replays` checks those of strict jobs."""
-    events = [e for e in history.events if not (is_strict(e) and getattr(e, "kind", None) == "Step")]
+    """The audit expects an attempt's number in each step, so `Replays` checks those of programs."""
+    events = [e for e in history.events if not (is_programmed(e) and getattr(e, "kind", None) == "Step")]
     return check_steps(replace(history, events=events), *args)
 
 
 class Replays:
-    """Follows the events of strict jobs.
+    """Follows the events of the jobs that run a program.
 
     Attributes:
         attempts: the checks for each job id and lease.
