@@ -29,8 +29,7 @@ _HARNESS = """
 import asyncio
 import gc
 
-import tidelog
-from tidelog import App
+from tidelog import App, StrictContext
 from tidelog.testing import Harness, WorkerSettings
 
 app = App()
@@ -42,7 +41,7 @@ async def noop() -> None:
 
 
 @app.job("steps")
-async def steps(ctx: getattr(tidelog, "StrictContext", tidelog.JobContext)) -> None:
+async def steps(ctx: StrictContext) -> None:
     for name in "abc":
         await ctx.step(name, one)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from statistics import median
 
-from tidelog import App, JobContext
+from tidelog import App, JobContext, StrictContext
 from tidelog_events.identity import QueueName
 
 QUEUE = QueueName("bench")
@@ -40,7 +40,7 @@ async def _reference(number: int) -> str:
 
 
 @app.job("bench-stepper", queue=QUEUE)
-async def stepper(ctx: JobContext, count: int) -> tuple[float, float]:
+async def stepper(ctx: StrictContext, count: int) -> tuple[float, float]:
     """Return the median milliseconds of a step, and of an enqueue."""
     steps, enqueues = [], []
     for number in range(count):
@@ -57,7 +57,7 @@ _calls_began: dict[str, float] = {}
 
 
 @app.job("bench-caller", queue=QUEUE)
-async def caller(ctx: JobContext, queue: str) -> float:
+async def caller(ctx: StrictContext, queue: str) -> float:
     """Return the milliseconds from the beginning of a call, in the first attempt, to its output."""
     began = _calls_began.setdefault(ctx.job_id, time.perf_counter())
     await ctx.call("child", noop.job(), queue=queue)
@@ -73,7 +73,7 @@ async def waiter(ctx: JobContext, queue: str) -> float:
 
 
 @app.job("bench-sleeper", queue=QUEUE)
-async def sleeper(ctx: JobContext) -> None:
+async def sleeper(ctx: StrictContext) -> None:
     """Record five steps, and sleep for a day."""
     for number in range(5):
         await ctx.step(f"step-{number}", _reference, number)

@@ -18,7 +18,7 @@ import asyncio
 import sys
 import time
 
-from tidelog import App, JobContext
+from tidelog import App, StrictContext
 from tidelog.testing import Harness
 
 app = App()
@@ -35,13 +35,7 @@ async def double(n: int) -> int:
 
 
 @app.job("wide")
-async def wide(ctx: JobContext) -> None:
-    slots = asyncio.Semaphore(10)
-
-    async def limited(n: int) -> int:
-        async with slots:
-            return await ctx.call(str(n), child.job(n))
-
+async def wide(ctx: StrictContext) -> None:
     {body}
 
 
@@ -58,12 +52,14 @@ asyncio.run(main())
 """
 _BODIES = {
     "100 calls in sequence": "[await ctx.call(str(n), child.job(n)) for n in range(100)]",
-    "100 calls behind a Semaphore(10)": "await asyncio.gather(*map(limited, range(100)))",
+    "100 calls with limit=10": (
+        "await ctx.gather(*(ctx.call(str(n), child.job(n)) for n in range(100)), limit=10)"
+    ),
     "999 steps in a gather, and their replay": (
-        "await asyncio.gather(*(ctx.step(str(n), double, n) for n in range(999))); await ctx.sleep('nap', 1)"
+        "await ctx.gather(*(ctx.step(str(n), double, n) for n in range(999))); await ctx.sleep('nap', 1)"
     ),
 }
-_STRICT_BODIES = {
+_GROWING_BODIES = {
     "calls in a gather": "await ctx.gather(*(ctx.call(str(n), child.job(n)) for n in range({})))",
     "with limit=10": "await ctx.gather(*(ctx.call(str(n), child.job(n)) for n in range({})), limit=10)",
     "steps in a gather": "await ctx.gather(*(ctx.step(str(n), double, n) for n in range({})))",
@@ -71,9 +67,8 @@ _STRICT_BODIES = {
 
 
 def _show_growth(rounds: int) -> None:
-    program = _PROGRAM.replace("JobContext", "StrictContext")
-    for name, body in _STRICT_BODIES.items():
-        sources = [program.format(body=body.format(width)) for width in (45, 450)]
+    for name, body in _GROWING_BODIES.items():
+        sources = [_PROGRAM.format(body=body.format(width)) for width in (45, 450)]
         pairs = [[float(run_in(ROOT, source)) for source in sources] for _ in range(rounds)]
         few, many = map(median, zip(*pairs, strict=True))
         typer.echo(f"{name}: {few:.3f} s for 45, {many:.3f} s for 450, ratio {many / few:.1f}")

@@ -1,7 +1,6 @@
 """Durable jobs in Tidelog, Restate, DBOS and Absurd: `steps`, `wide` and `long` in `make bench-peers`.
 
-Each step is recorded before the next one starts, and each caller waits for its result. Earlier releases run
-this file too, so it does without strict handlers and `client.call` where they are missing.
+Each step is recorded before the next one starts, and each caller waits for its result.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import tidelog
 from bench.budget import Meter, Usage
@@ -22,11 +21,7 @@ from bench.figures import Figure, MeasureFailed
 from bench.restate_peer import running_restate
 from bench.tools import Setup, Tidelog, process, role
 from bench.workload import STEPS, WIDTH, add_one
-
-if TYPE_CHECKING or hasattr(tidelog, "StrictContext"):
-    from tidelog import StrictContext as Context
-else:
-    from tidelog import JobContext as Context
+from tidelog import StrictContext
 
 Call: TypeAlias = Callable[[int], Awaitable[int]]
 """Runs a job with a number, and returns its result."""
@@ -57,7 +52,7 @@ async def plain(number: int) -> int:
 
 
 @app.job("three-steps", queue="bench")
-async def three_steps(ctx: Context, number: int) -> int:
+async def three_steps(ctx: StrictContext, number: int) -> int:
     """A job with three steps in sequence."""
     for name in STEPS:
         number = await ctx.step(name, add_one, number)
@@ -65,7 +60,7 @@ async def three_steps(ctx: Context, number: int) -> int:
 
 
 @app.job("long", queue="bench")
-async def long(ctx: Context, number: int) -> int:
+async def long(ctx: StrictContext, number: int) -> int:
     """A job with many steps in sequence."""
     for index in range(_LENGTH):
         number = await ctx.step(f"step-{index}", add_one, number)
@@ -73,23 +68,21 @@ async def long(ctx: Context, number: int) -> int:
 
 
 @app.job("one-call", queue="bench")
-async def one_call(ctx: Context, number: int) -> int:
+async def one_call(ctx: StrictContext, number: int) -> int:
     """A job that waits for one child."""
     return await ctx.call("child", plain.job(number))
 
 
 @app.job("hundred-steps", queue="bench")
-async def hundred_steps(ctx: Context, number: int) -> int:
+async def hundred_steps(ctx: StrictContext, number: int) -> int:
     """A job with steps side by side."""
-    gather: Any = getattr(ctx, "gather", asyncio.gather)
-    return number + int(sum(await gather(*(ctx.step(f"step-{n}", add_one, 0) for n in range(WIDTH)))))
+    return number + int(sum(await ctx.gather(*(ctx.step(f"step-{n}", add_one, 0) for n in range(WIDTH)))))
 
 
 @app.job("hundred-calls", queue="bench")
-async def hundred_calls(ctx: Context, number: int) -> int:
+async def hundred_calls(ctx: StrictContext, number: int) -> int:
     """A job with children side by side."""
-    gather: Any = getattr(ctx, "gather", asyncio.gather)
-    return number + int(sum(await gather(*(ctx.call(f"child-{n}", plain.job(0)) for n in range(WIDTH)))))
+    return number + int(sum(await ctx.gather(*(ctx.call(f"child-{n}", plain.job(0)) for n in range(WIDTH)))))
 
 
 @asynccontextmanager
@@ -112,14 +105,16 @@ async def _tidelog_inside(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
 
 def _calls_of(client: tidelog.Client) -> Calls:
     async def call(handler: Any, number: int) -> int:
-        if hasattr(client, "call"):
-            return int(await client.call(handler.job(number), timeout=60))
-        job = await client.wait(await client.enqueue(handler.job(number)), timeout=60)
-        return int(str(job.output_value))
+        return int(await client.call(handler.job(number), timeout=60))
 
-    jobs = {"plain": plain, "three_steps": three_steps, "hundred_steps": hundred_steps, _LONG: long}
-    if hasattr(Context, "call"):
-        jobs |= {"one_call": one_call, "hundred_calls": hundred_calls}
+    jobs = {
+        "plain": plain,
+        "three_steps": three_steps,
+        "hundred_steps": hundred_steps,
+        _LONG: long,
+        "one_call": one_call,
+        "hundred_calls": hundred_calls,
+    }
     return {name: partial(call, job) for name, job in jobs.items()}
 
 
