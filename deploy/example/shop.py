@@ -6,7 +6,7 @@ import asyncpg
 
 from tidelog import App, JobContext, ObserverContext, Retry, StrictContext
 
-app = App(edition=2)
+app = App()
 
 
 @app.job("send-invoice", queue="billing", retry=Retry(max_attempts=5, delays=[1, 5, 30]), timeout=30)

@@ -17,10 +17,9 @@ import pytest
 from mcp import Client
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from tests.cli.running import SECONDS
-from tests.handler.durable.test_steps import unknown
 from tests.monitor.test_assistants import call
 
-from tidelog import App, JobContext, NewJob, Schedule, Step, StrictContext, returning
+from tidelog import App, GiveUp, JobContext, NewJob, Schedule, Step, StepFailed, StrictContext, returning
 from tidelog.admin.check import deploy, sample
 from tidelog.encryption import Encryption, Keys
 from tidelog.monitor import connections
@@ -85,10 +84,14 @@ async def charge() -> int:
 
 
 async def redeem() -> int:
-    raise ConnectionError
+    raise GiveUp
 
 
 async def receipt() -> Renamed:
+    raise AssertionError("no step runs")
+
+
+def unknown() -> "Missing":  # noqa: F821
     raise AssertionError("no step runs")
 
 
@@ -106,10 +109,10 @@ def release(settings, *, customer=Customer, is_changed=False, keys=KEYS) -> App:
     app.job("send-invoice", queue="checked")(invoice_with_vat if is_changed else invoice)
 
     @app.job("pay", queue="checked-steps")
-    async def order(ctx: JobContext, name: str) -> None:
+    async def order(ctx: StrictContext, name: str) -> None:
         local = charge
         await ctx.step("hidden", local)
-        with suppress(ConnectionError):  # the name of its failure record fits this pattern, too
+        with suppress(StepFailed):  # the name of its failure record fits this pattern, too
             await ctx.step(f"{name}-voucher", redeem)
         await ctx.step(f"charge-{name}", pay)
         await ctx.sleep("rest", LATER)
@@ -329,7 +332,7 @@ def test_signals_and_steps_in_branches_are_found_in_the_source(check, tmp_path) 
     app = App()
 
     @app.job("approve")
-    def approve(job: JobContext, is_new: bool = False) -> None:
+    def approve(job: StrictContext, is_new: bool = False) -> None:
         job.step_blocking("either", receipt) if is_new else job.step_blocking("either", charge)
         job.wait_for_blocking("answer", list[Renamed] | None, timeout=1)
         job.sleep_blocking("rest", 1)
@@ -356,11 +359,11 @@ def test_a_step_whose_type_a_worker_cannot_read_is_a_finding(check, tmp_path) ->
     app = App()
 
     @app.job("fulfil")
-    async def fulfil(ctx: JobContext) -> None:
+    async def fulfil(ctx: StrictContext) -> None:
         await ctx.step("price", unknown)
 
     @app.job("typed")
-    async def typed(ctx: JobContext) -> None:
+    async def typed(ctx: StrictContext) -> None:
         await ctx.step("price", returning(int, lambda: 7))
 
     job = {"source": "waiting", "queue": "default", "payload": None}

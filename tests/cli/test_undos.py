@@ -13,7 +13,7 @@ from tidelog import App, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 RELEASE = os.environ["RELEASE"]
-app = App(edition=2, encryption=Encryption(Keys({"k": bytes(32)}, current="k")))
+app = App(encryption=Encryption(Keys({"k": bytes(32)}, current="k")))
 
 
 @app.job("free" if RELEASE == "renamed" else "unbook", queue="sagas")

@@ -16,7 +16,7 @@ from tidelog_projections.read.jobs import JobFilter
 
 pytestmark = pytest.mark.usefixtures("read_model")
 
-app = App(edition=2)
+app = App()
 QUEUES = ("a", "b", "c")
 down, charged, refunded, prices = set(), [], [], {}
 

@@ -365,8 +365,8 @@ async def test_mistakes_are_refused_with_their_remedy(app):
         with suppress(Exception):
             ctx.emit("a")
 
-    @app.job("lenient", emits=str)
-    async def lenient(ctx: JobContext) -> None:
+    @app.job("stepless", emits=str)
+    async def stepless(ctx: JobContext) -> None:
         await ctx.step("a", print)
 
     @app.chunk("chunk", size=1, wait=0)
@@ -377,7 +377,7 @@ async def test_mistakes_are_refused_with_their_remedy(app):
         "emits=str": undeclared.job(),
         "does not fit its type": mistyped.job(),
         "within a step": outside.job(),
-        "StrictContext": lenient.job(),
+        "StrictContext": stepless.job(),
         "chunk cannot emit": chunk.job(1),
     }
     async with Harness(app) as h:

@@ -186,9 +186,8 @@ def test_an_alias_of_a_context_must_come_first_too(run):
         run(alias("Own", "StrictContext") + "\n@app.job('work')\ndef work(n: int, ctx: Own): ...")
 
 
-@pytest.mark.parametrize("context", ["JobContext", "StrictContext"])
-def test_a_step_that_returns_self_returns_the_class_that_it_was_called_on(run, context):
-    source = f"""
+def test_a_step_that_returns_self_returns_the_class_that_it_was_called_on(run):
+    source = """
 from typing import Self
 from pydantic import BaseModel
 
@@ -209,12 +208,12 @@ class Rush(Order):
     fee: int = 5
 
 @app.job("work")
-async def work(ctx: {context}):
+async def work(ctx: StrictContext):
     found = []
     for cls in (Order, Rush):
-        found.append(await ctx.step(f"load-{{cls.__name__}}", cls.load))
-        found.append(await ctx.step(f"find-{{cls.__name__}}", functools.partial(cls.find)))
-        found += await ctx.step(f"split-{{cls.__name__}}", cls().split)
+        found.append(await ctx.step(f"load-{cls.__name__}", cls.load))
+        found.append(await ctx.step(f"find-{cls.__name__}", functools.partial(cls.find)))
+        found += await ctx.step(f"split-{cls.__name__}", cls().split)
     await ctx.sleep("replay", 3_000)
     return [type(each).__name__ for each in found]
 """

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from tidelog import App, StrictContext
 
-app = App(edition=2)
+app = App()
 
 
 @app.job("refund")

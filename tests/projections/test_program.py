@@ -10,11 +10,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from tests.projections.story import batch_of
 
-from tidelog import App, CallFailed, GiveUp, JobContext, Retry, Snooze, Step, StrictContext
+from tidelog import App, CallFailed, GiveUp, Retry, Snooze, Step, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness
 from tidelog_events.instants import SECOND, from_datetime
-from tidelog_events.transitions import StepRecorded
+from tidelog_events.jsontext import from_python
+from tidelog_events.transitions import Returned, StepRecorded
 from tidelog_projections.read import failing_steps, jobs
 from tidelog_projections.read.jobs import JobFilter
 from tidelog_projections.read.program import program
@@ -307,15 +308,27 @@ async def test_calls_that_fail_or_time_out_and_the_failure_that_a_saga_has_undon
         assert (undone.name, undone.failures[0].error) == ("hotel", "DeadLettered: tidelog.GiveUp: no rooms")
 
 
-async def test_a_handler_with_a_job_context_shows_its_records(shown):
-    app = App()
+def as_lenient(event):
+    """The event of a handler of 0.11.0 that had steps on a `JobContext`."""
+    if isinstance(event, Returned):
+        return replace(event, handler_version=UNSET, notes=())
+    if not isinstance(event, StepRecorded):
+        return event
+    if event.name == "failed#1:card":
+        error = {"class": "builtins:ConnectionError", "message": "host 1 is offline"}
+        event = replace(event, value=from_python({"step": "card", "error": error, "times": 1}))
+    return replace(event, handler_version=UNSET, notes=(), marks=())
+
+
+async def test_the_records_of_a_lenient_handler_are_shown(shown):
+    app, shown.change = App(), as_lenient
 
     @app.job("job")
-    async def job(ctx: JobContext) -> None:
+    async def job(ctx: StrictContext) -> None:
         await ctx.step("like-a-race", lambda: {"winner": "Ann", "cancelled": ["x"]})
         try:
-            await ctx.step("card", work, 0, [1])
-        except ConnectionError:
+            await ctx.step(Step("card", retry=Retry(1)), work, 0, [1])
+        except StepFailed:
             await ctx.sleep("nap", 5)
         await ctx.wait_for("go", timeout=60)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tidelog import App, GiveUp, JobContext
 
-app = App(edition=2)
+app = App()
 
 
 @app.job("add", queue="a")

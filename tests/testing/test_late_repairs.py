@@ -25,7 +25,7 @@ ENDLESS = Settings(
     keep_for_repair=False,
 )
 
-app = App(edition=2)
+app = App()
 effects: Counter[str] = Counter()
 """How often each piece of work was done, and how often each job has failed."""
 

@@ -30,7 +30,7 @@ SECOND = timedelta(seconds=1)
 WORKER = WorkerSettings(queues=("a", "b", "f"))
 """Each queue is in another one of three partitions."""
 
-app = App(edition=2)
+app = App()
 broken: set[str] = set()
 paid: list[str] = []
 

@@ -13,7 +13,7 @@ import pytest
 from tests.roles.worker.grants import granted
 from tests.roles.worker.simulation import key_of
 
-from tidelog import App
+from tidelog import App, StrictContext
 from tidelog.handler.context import JobContext
 from tidelog.handler.definitions import declare
 from tidelog.handler.failure import GiveUp, TryAgain
@@ -418,14 +418,14 @@ async def test_a_defect_of_the_worker_is_logged_and_ends_the_attempt(
     assert "sesame" not in f"{caplog.text} {outcome}"
 
 
-async def test_a_defect_while_a_lenient_handler_waits_fails_the_attempt(
+async def test_a_defect_while_a_handler_waits_fails_the_attempt(
     jobs: Jobs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def nap(ctx: JobContext) -> None:
-        await asyncio.gather(ctx.sleep("short", 60), ctx.sleep("long", 90))
+    async def nap(ctx: StrictContext) -> None:
+        await ctx.gather(ctx.sleep("short", 60), ctx.sleep("long", 90))
 
     jobs.declare(nap)
-    monkeypatch.setattr("tidelog.handler.durable.lenient.sequencer.Sequencer._look", defect)
+    monkeypatch.setattr("tidelog.handler.durable.strict.scheduler.BranchScheduler._suspension", defect)
     assert isinstance(await jobs.run("nap"), Failure)
     assert "RuntimeError: a defect" in caplog.text
 

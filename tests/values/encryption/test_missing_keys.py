@@ -14,7 +14,18 @@ import pytest
 from tests.values.encryption import contract
 from tests.values.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
 
-from tidelog import App, InvalidCommand, JobContext, NewJob, ObserverContext, Signal, StrictContext, outbox
+from tidelog import (
+    App,
+    InvalidCommand,
+    JobContext,
+    NewJob,
+    ObserverContext,
+    Signal,
+    Step,
+    StepFailed,
+    StrictContext,
+    outbox,
+)
 from tidelog.encryption import DataKeyErased, MemoryKeyStore
 from tidelog.observer.log_line import log_line
 from tidelog.testing import Harness
@@ -26,7 +37,7 @@ PARENT = "default/parent"
 
 
 async def in_a_step(ctx, app):
-    return await ctx.step("read", ctx.dependency_output, PARENT)
+    return await ctx.step(Step("read", retry=ONCE), ctx.dependency_output, PARENT)
 
 
 async def in_a_task_group(ctx, app):
@@ -89,9 +100,13 @@ def careless(read):
         return await ctx.step("name", lambda: name)
 
     def name_of(error):
+        if isinstance(error, StepFailed):
+            return error.error_type
         return type(error.exceptions[0] if isinstance(error, ExceptionGroup) else error).__name__
 
-    async def child(ctx: JobContext) -> object:
+    context = StrictContext if read is in_a_step else JobContext
+
+    async def child(ctx: context) -> object:
         try:
             return await read(ctx, app)
         except Exception as error:

@@ -1,54 +1,71 @@
 """A recorded failure shows the same secrets with encryption as without it: none."""
 
+import json
 import re
 from contextlib import closing
 
 import httpx
 from tests.cli.running import Installation
+from tests.values.encryption import contract
 
 from tidelog import App, Settings
+from tidelog.client.building.checking import check_command
 from tidelog.encryption import Encryption, Keys
+from tidelog_events.commands import Claim, RecordStep
 
 KEY = bytes(range(32))
 BANK = f"""\
-from pydantic import BaseModel
-
-from tidelog import App, JobContext, Redactor
+from tidelog import App, Redactor, Retry, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 app = App(encryption=Encryption(Keys({{"k": {KEY!r}}})), redact=Redactor(names=["iban"]))
 
 
-class Login(BaseModel):
-    user: str
-
-    def model_post_init(self, _):
-        if not self.user:
-            raise ValueError("secret=Hidden0")
-
-
 def charge():
     error = ConnectionError("declined: password=Hidden1 iban=Hidden2")
-    error.body, error.content = "Hidden3 is free text", b"Hidden3"
-    error.api_key, error.token, error.code = "Hidden4", 987654321, "card_expired"
-    error.params, error.login = {{"message": "Hidden5", "class": ["Hidden6"]}}, Login(user="Hidden7")
-    members = [OSError("postgresql://ann:Hidden9@db")]
-    try:
-        Login(user="")
-    except ValueError as invalid:
-        members.append(invalid)
-    raise error from ExceptionGroup("token=Hidden8", members)
+    error.api_key = "Hidden4"
+    raise error from OSError("postgresql://ann:Hidden9@db")
 
 
-@app.job("pay")
-async def pay(ctx: JobContext) -> str:
+@app.job("pay", retry=Retry(1))
+async def pay(ctx: StrictContext) -> None:
     try:
         await ctx.step("charge", charge)
-    except ConnectionError as error:
+    except StepFailed:
         await ctx.step("fallback", lambda: {{"error": {{"message": "token=Chosen"}}}})
-        await ctx.sleep("pause", 0.01)
-        return error.api_key.lower()
 """
+LENIENT_FAILURE = """
+{"step": "charge", "times": 1, "after": 1e-06, "batch": 1, "error": {
+  "class": "builtins:ConnectionError", "message": "declined: password=Hidden1 iban=Hidden2",
+  "bases": ["builtins:OSError"], "args": [{"same": "message"}],
+  "attributes": {
+    "body": "Hidden3 is free text", "content": {"class": "builtins:bytes", "json": "\\"Hidden3\\""},
+    "api_key": "Hidden4", "token": 987654321, "code": "card_expired",
+    "params": {"dict": {"message": "Hidden5", "class": {"list": ["Hidden6"]}}},
+    "login": {"class": "bank:Login", "json": "{\\"user\\":\\"Hidden7\\"}"}},
+  "__cause__": {
+    "class": "builtins:ExceptionGroup", "message": "token=Hidden8 (2 sub-exceptions)",
+    "bases": ["builtins:BaseExceptionGroup"], "args": ["token=Hidden8"],
+    "members": [
+      {"class": "builtins:OSError", "message": "postgresql://ann:Hidden9@db", "args": [{"same": "message"}]},
+      {"class": "pydantic_core._pydantic_core:ValidationError", "message": "Login",
+       "bases": ["builtins:ValueError"],
+       "errors": [["value_error", [], "Value error, secret=Hidden0", {"dict": {"error": {"error": {
+         "class": "builtins:ValueError", "message": "secret=Hidden0", "args": [{"same": "message"}]}}}}]]}]}}}
+"""
+"""What 0.11.0 recorded, with encryption, for a step on a `JobContext`: the exception with all its secrets."""
+
+
+def store_lenient_job(client):
+    """Act as a worker of 0.11.0, in a queue that no other worker serves."""
+    job_id = client.enqueue("pay", queue="old")
+    client.execute(check_command(Claim, worker_id="old", queue="old"))
+    fallback = json.dumps({"error": {"message": "token=Chosen"}})
+    for name, text in ("failed#1:charge", LENIENT_FAILURE), ("fallback", fallback):
+        value = contract.encrypt(KEY, "k", text.encode(), f"step:{name}", "old", "pay")
+        step = check_command(RecordStep, job_id=job_id, worker_id="old", attempt=1, name=name, value=value)
+        client.execute(step)
+    return job_id
 
 
 def test_the_page_and_the_command_redact_a_recorded_failure(tmp_path, postgres_dsn, monkeypatch):
@@ -59,18 +76,14 @@ def test_the_page_and_the_command_redact_a_recorded_failure(tmp_path, postgres_d
     app = App(Settings(**given), encryption=Encryption(Keys({"k": KEY})))
     with installation.start("up", "bank:app", "--port", "0") as process, closing(app.sync_client()) as client:
         address = process.expect("Dashboard: ").split()[1].partition("/sign-in")[0]
+        lenient = store_lenient_job(client)
         job = client.wait(client.enqueue("pay"))
-        assert (job.attempt > 1, job.output_value) == (True, "hidden4")
+        assert job.state == "Succeeded"
         token = installation.run("monitor", "token", "bot", "--scopes", "view sensitive").stdout.strip()
-        page = httpx.get(f"{address}/jobs/{job.job_id}", headers={"Authorization": f"Bearer {token}"}).text
-        printed = installation.run("steps", job.job_id, "--app", "bank:app", "--json").stdout
-    for text in (page, printed):
-        assert re.findall(r"Hidden\d|987654321", text) == []
-        for kept in (
-            "ConnectionError",
-            "declined: password=***",
-            "card_expired",
-            "secret=***",
-            "token=Chosen",
-        ):
-            assert kept in text
+        for job_id, details in (job.job_id, []), (lenient, ["card_expired", "secret=***"]):
+            page = httpx.get(f"{address}/jobs/{job_id}", headers={"Authorization": f"Bearer {token}"}).text
+            printed = installation.run("steps", job_id, "--app", "bank:app", "--json").stdout
+            for text in (page, printed):
+                assert re.findall(r"Hidden\d|987654321", text) == []
+                for kept in ("ConnectionError", "declined: password=***", "token=Chosen", *details):
+                    assert kept in text

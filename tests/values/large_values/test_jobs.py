@@ -28,6 +28,7 @@ from tidelog import (
 from tidelog.encryption import Encryption, Keys
 from tidelog.observer.log_line import log_line
 from tidelog.testing import Harness
+from tidelog.values.stores import FileValues
 
 BIG = "Zoë Quillfeather " * 10_000
 LOOKALIKE = {"$large": "0" * 32, "size": 4, "sha256": "AAAA"}
@@ -228,6 +229,7 @@ async def test_the_download_of_a_signal_does_not_change_the_order_of_steps():
 
 
 def test_an_outbox_sends_a_reference_only_to_the_installation_that_has_the_value(tmp_path):
+    asyncio.run(FileValues(str(tmp_path), "ours").create())
     job, connection = shop(large_values=str(tmp_path), prefix="ours").echo.job(text=BIG), Mock(["execute"])
     with pytest.raises(ValueError, match="TIDELOG_PREFIX"):
         outbox.enqueue(connection, job, prefix="theirs")

@@ -25,7 +25,7 @@ from django.utils import timezone
 from orders import tasks
 from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
-from orders.jobs import app, calls, credit, delegate, import_rows, onboard, roll_back, ship, strictly
+from orders.jobs import app, credit, delegate, import_rows, onboard, ship, strictly
 from orders.models import Order, Receipt
 from tidelog import App, Retry, Settings, SettingsError, TidelogError, outbox
 from tidelog.django import harness, project
@@ -84,33 +84,20 @@ class Transactions:
         assert [job.payload_value["args"] for job in h.jobs()] == [["kept"]]
         self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
 
-    def test_steps_and_cursors_count_from_the_commit(self):
+    def test_a_failed_try_of_a_step_leaves_no_rows_and_no_jobs(self):
         h = self.enterContext(harness())
-        calls.clear()
         job_id = h.enqueue(onboard.job())
         h.run_due()
-        assert [step.name for step in h.steps(job_id)] == ["committed", "only reads", "welcome"]
+        assert (Order.objects.count(), h.jobs(queue="elsewhere")) == (0, [])
         h.run_until_idle()
-        h.assert_output(job_id, ["kept", "tea"])
-        assert (calls, Order.objects.count(), len(h.jobs(queue="elsewhere"))) == (["notified of 2"], 2, 1)
-        Order.objects.all().delete()
+        h.assert_output(job_id, "tea")
+        assert (Order.objects.count(), len(h.jobs(queue="elsewhere"))) == (1, 1)
+
+    def test_a_cursor_counts_from_the_commit(self):
+        h = self.enterContext(harness())
         h.enqueue(import_rows.job())
         h.run_until_idle()
         assert sorted(Order.objects.values_list("item", flat=True)) == [*"012345"]
-        Order.objects.all().delete()
-        writes = ["driver's cursor", "driver's connection"]
-        if connection.vendor == "postgresql":
-            writes += ["copy", "callproc", "SELECT * INTO TEMP t FROM {}", "SELECT 1; DELETE FROM {}"]
-            writes += ["SELECT pg_catalog.now() FROM {}"]
-        job_id = h.enqueue(roll_back.job(["select", "orm", *writes]))
-        h.run_due()
-        h.assert_state(job_id, "Succeeded")
-        assert [step.name for step in h.steps(job_id)] == ["select", "orm"]
-        # Each `SimpleTestCase` leaves this method behind as an attribute of the connection.
-        with mock.patch.object(transaction.get_connection(), "cursor", connection.cursor):
-            job_id = h.enqueue(roll_back.job(["select", "orm", *writes]))
-            h.run_due()
-        assert [step.name for step in h.steps(job_id)] == ["select", "orm"]
 
     def test_a_strict_step_contains_its_transaction(self):
         h = self.enterContext(harness())
@@ -125,7 +112,7 @@ class Transactions:
         with self.assertLogs("tidelog"):
             within, after = h.enqueue(delegate.job(True)), h.enqueue(delegate.job(False))
             h.run_due()
-        assert "is within `atomic`" in h.job(within).terminal_cause
+        assert "is within Django's `atomic`" in h.job(within).terminal_cause
         assert [job.caller.job_id for job in h.jobs(queue="elsewhere")] == [after]
         assert [step.name for step in h.steps(after)] == ["create", "call#1:other"]
 
@@ -197,7 +184,7 @@ class InTestCase(Transactions, TestCase):
 
 
 class InTransactionTestCase(Transactions, TransactionTestCase):
-    def test_a_step_is_done_although_a_callback_of_its_commit_fails(self):
+    def test_a_cursor_is_saved_although_a_callback_of_its_commit_fails(self):
         h = self.enterContext(harness())
         job_id = h.enqueue(credit.job())
         h.run_until_idle()
