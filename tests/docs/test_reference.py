@@ -10,7 +10,7 @@ from tests.docs.blocks import ROOT
 from tests.fold import LEGAL_TRANSITIONS
 from tests.projections.tables import Tables
 
-from tidelog import Client, JobContext, ObserverContext, ReasonCode
+from tidelog import Client, ObserverContext, ReasonCode, StrictContext
 from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -87,12 +87,12 @@ def public(cls: type) -> set[str]:
         ({f"`Harness.{name}`" for name in public(Harness)}, ["../reference/testing.md"]),
         (public(ObserverContext), ["observers.md"]),
         (
-            public(JobContext),
+            public(StrictContext),
             ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "calls.md", CONTRACT],
         ),
         (public(Client), ["*.md", CONTRACT, "../concepts.md", "../coming-from.md"]),
     ],
-    ids=["why", "timeline", "Harness", "Harness in the reference", "ObserverContext", "JobContext", "Client"],
+    ids=["why", "timeline", "Harness", "Harness in the reference", "ObserverContext", "contexts", "Client"],
 )
 def test_how_to_pages_mention_every_name(names: set[str], pages: list[str]) -> None:
     text = "".join(page.read_text(encoding="utf-8") for name in pages for page in HOW_TO.glob(name))

@@ -40,7 +40,7 @@ async def check(
         Path | None, typer.Option(metavar="FILE", help="Check saved shapes, without any connection.")
     ] = None,
     replay: Annotated[
-        bool, typer.Option("--replay", help="Run strict handlers on the records of their waiting jobs.")
+        bool, typer.Option("--replay", help="Run durable handlers on the records of their waiting jobs.")
     ] = False,
     replay_timeout: Annotated[float, duration_option(minimum=0.1, help="Time limit of each replay.")] = 10.0,
     lifespan: Annotated[bool, typer.Option("--lifespan", help="Enter the lifespan for --replay.")] = False,
