@@ -13,7 +13,7 @@ import pytest
 from rocksdict import Options, Rdict
 from tests.cli.running import Installation
 from tests.providers.waiting import wait_until
-from tests.releases import depot, library, newsroom, sagas, studio, travel, vault
+from tests.releases import depot, kitchen, library, newsroom, sagas, studio, travel, vault
 from tests.releases.checkout import ROOT
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations
 
@@ -497,3 +497,34 @@ def test_a_stored_older_change_stays_spared_after_the_newer_one_is_purged(instal
         assert spared() == 1
     assert installation.run("rebuild").exit_code == 0
     assert spared() == 1
+
+
+@pytest.mark.parametrize("release", RELEASES[10:], ids=str)
+def test_stored_failures_keep_what_their_repair_needs_and_a_superseded_change_is_spared(
+    installation, postgres_dsn
+):
+    def are_unneeded_jobs_purged():
+        """In each partition, these have ended after the kept jobs."""
+        return all(installation.run("job", f"{queue}/unneeded").exit_code for queue in kitchen.QUEUES)
+
+    async def repair():
+        async with App(Settings(postgres=postgres_dsn)).client() as client:
+            await client.requeue("kitchen/dough", timeout=60)
+            await client.revive("pantry/cake", timeout=60)
+            cake = await client.wait("pantry/cake", 60)
+            await client.requeue("kitchen/dinner", timeout=60)
+            dinner = await client.wait("kitchen/dinner", 60)
+        return cake.output_value, dinner.output_value
+
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    installation = installation.having(retention_succeeded="1s", retention_cancelled="1s")
+    assert installation.run("init").exit_code == 0
+    assert installation.json("requeue", "--queue", "kitchen", "--dry-run")["spared"] == 1
+    with installation.start("up", "tests.releases.kitchen:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        wait_until(are_unneeded_jobs_purged)
+        outputs = asyncio.run(repair())
+        process.stop()
+
+    assert outputs == ("flour and water and jam", ["salad", "soup"])

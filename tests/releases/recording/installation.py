@@ -330,6 +330,37 @@ async def use_what_came_with_0_10_0(client):
     await client.wait(await client.enqueue(echo.job(text="120"), key="new-price", **debounce), SECONDS)
 
 
+async def use_what_came_with_0_11_0():
+    """Failures that keep other jobs, and a debounce whose newer change was purged."""
+    from tests.releases.kitchen import QUEUES, app, fetch, mix, serve
+
+    with running("worker", "tests.releases.kitchen:app"):
+        async with app.client() as client:
+            flour = await client.enqueue(fetch.job("flour"), key="flour")
+            water = await client.enqueue(fetch.job("water"), key="water", queue="kitchen")
+            jam = await client.enqueue(fetch.job("jam"), key="jam")
+            parents = [flour, water]
+            dough = await client.enqueue(mix.job(parents, fails=True), key="dough", parents=parents)
+            parents = [dough, jam]
+            cake = await client.enqueue(mix.job(parents), key="cake", parents=parents, queue="pantry")
+            async with client.batch(serve.job(), key="dinner") as dinner:
+                for dish in ("salad", "soup"):
+                    await dinner.enqueue(fetch.job(dish), key=dish, queue="kitchen")
+            for job_id in (jam, cake, dinner.job_id):
+                await client.wait(job_id, SECONDS)
+
+            debounce = {"unique_key": "menu", "on_conflict": "replace"}
+            older = await client.enqueue(mix.job([], fails=True), key="old-menu", **debounce)
+            await client.wait(older, SECONDS)
+            newer = await client.enqueue(mix.job([]), key="new-menu", due=FAR_FUTURE, **debounce)
+            await client.cancel(newer)
+            await client.purge(newer)
+
+            for queue in QUEUES:
+                unneeded = await client.enqueue(fetch.job("salt"), key="unneeded", queue=queue)
+                await client.wait(unneeded, SECONDS)
+
+
 async def until_both_engines_have_all_partitions(dsn):
     """Each engine owns half of the partitions, and has copies of the others."""
 
@@ -437,6 +468,7 @@ async def build(dsn):
             if has_undos:
                 await use_what_came_with_0_7_0()
             await use_what_came_with_0_10_0(client)
+            await use_what_came_with_0_11_0()
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")
