@@ -123,14 +123,14 @@ async def keeping_attachments(
     Args:
         connection: in a transaction, which an error must roll back.
         schemas: the schemas that the migrations change.
-        dropped: the descriptions of Tidelog's own objects that the migrations drop.
+        dropped: the descriptions of Tidelog's own objects that the migrations drop, with their grants.
 
     Raises:
         ProjectionRefused: a user's object would be lost, or is in the way.
     """
-    before = [
-        each for each in await find_attachments(connection, *schemas) if each.description not in dropped
-    ]
+    found = await find_attachments(connection, *schemas)
+    gone = {each.subject for each in found if each.category == "subject" and each.description in dropped}
+    before = [each for each in found if each.subject not in gone and each.description not in dropped]
     try:
         yield
     except asyncpg.DependentObjectsStillExistError as error:

@@ -6,8 +6,8 @@ end of every upgrade. Nothing runs unless the version rises, so a start on a cur
 an older release never puts its functions over newer ones.
 
 The previous release keeps running during an upgrade, and may start again after it. So a migration must not
-drop or rename anything, and a new column must be nullable or have a default. Two kinds of lines have a
-meaning here ("Changing SQL" in CONTRIBUTING.md):
+drop or rename anything that it uses, and a new column must be nullable or have a default. Two kinds of lines
+have a meaning here ("Changing SQL" in CONTRIBUTING.md):
 
 - `-- Compatible with version 43.` lets the releases with that version or a later one start on the schema.
   Without this line, only releases that have the migration may start: see `stored_version.py`.
@@ -60,7 +60,25 @@ _PATIENCE_SECONDS: Final = 3_600
 MIN_SERVER_MAJOR: Final = 14
 _MIGRATION_SECONDS: Final = 3_600.0
 """Timeout of a migration, and of waiting for another process. Indexing a long history takes minutes."""
-_DROPPED: Final = frozenset({"index jobs_by_due", "index records_key", "index records_tombstones"})
+_DROPPED: Final = frozenset(
+    {
+        "function admit_old_release()",
+        "function finalize()",
+        "function heartbeat(integer,text,double precision)",
+        "function publish(integer[])",
+        "function publish_and_read(integer[],bigint[],integer,bigint)",
+        "function settled_end(integer)",
+        "index jobs_by_due",
+        "index records_key",
+        "index records_tombstones",
+        *(
+            f"index records_{partition}_{columns}_idx"  # the parts of these two indexes
+            for partition in ("kept", "compacted", "of_days", "of_hours")
+            for columns in ("partition_id_key_id", "appended_at")
+        ),
+        "sequence old_release_seen_at",
+    }
+)
 """Tidelog's own objects that migrations drop. Anything else that is lost counts as a user's."""
 _MISSING_GRANT: Final = """
 SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)

@@ -3,9 +3,8 @@
 A release refuses a schema whose *required* version is above its own. A migration that older releases can bear
 leaves that version as it is, so that an upgrade can be taken back.
 
-Released code decides where the numbers are. Workers of 0.2.0 check the highest `version` of the log, and
-releases up to 0.10.0 check `extended_to` too. So these columns have the required version, and the column
-`added_to`, which no such release reads, has the number of a newer migration.
+The required version is the highest number in the columns `version` and `extended_to`, where every release
+looks for it. Only the log has the second column. The column `added_to` has the number of a newer migration.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ async def test_a_projector_does_not_read_back_the_jobs_that_it_has_written(dsn):
     assert tuple(used) == (1, 2, 2)
 
 
-async def test_an_upgrade_keeps_steps_and_grants_and_a_projector_of_0_2_0_continues(postgres_dsn):
+async def test_an_upgrade_keeps_steps_and_grants_and_the_view_takes_deletes(postgres_dsn):
     story, role = short_job(), f"reader_{uuid4().hex}"
     enqueued, leased, succeeded = map(transition_row, story.events)
     old_insert = insert("job_transitions", TRANSITION_COLUMNS, "DO NOTHING")
@@ -88,15 +88,13 @@ async def test_an_upgrade_keeps_steps_and_grants_and_a_projector_of_0_2_0_contin
             old.postgres.session() as connection,
         ):
             await connection.execute("SET search_path = tidelog")
-            await execute_rows(connection, old_insert, [enqueued])
+            await execute_rows(connection, old_insert, [enqueued, leased, succeeded])
             files = await tables.tuples(FILES.format("job_transitions"))
             async with await Projection.connect(postgres_dsn, migrate=True) as new:
                 assert await tables.tuples(FILES.format("stored_transitions")) == files, (
                     "a table was rewritten"
                 )
                 assert await tables.tuples(KIND) == [("v",)]
-                await execute_rows(connection, old_insert, [enqueued, leased])
-                await connection.copy_records_to_table("job_transitions", records=[succeeded])
                 assert await history(new) == [enqueued, leased, succeeded]
 
                 await connection.execute("DELETE FROM job_transitions")

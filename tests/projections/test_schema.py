@@ -21,7 +21,7 @@ async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_
     async with Tables.of(postgres_dsn) as tables:
         versions = await tables.tuples(
             "SELECT version FROM schema_version"
-            " UNION ALL SELECT added_to FROM schema_version WHERE added_to > 0 ORDER BY 1"
+            " UNION SELECT added_to FROM schema_version WHERE added_to > 0 ORDER BY 1"
         )
     await asyncio.gather(*(projection.close() for projection in projections))
     names = {file.name for file in (resources.files("tidelog_projections") / "schema").iterdir()}

@@ -91,10 +91,8 @@ async def query(dsn, text):
 
 
 async def repack(dsn):
-    """Finalize the upgrade, as if it had been a while ago, and pack the stored records into blocks."""
-    await query(dsn, "SELECT setval('tidelog_log.old_release_seen_at', 1)")
+    """Pack the stored records into blocks."""
     async with await open_log(dsn) as log:
-        await log.finalize_upgrade()
         return await log.clean()
 
 
@@ -132,11 +130,6 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
     assert initialised.exit_code == 0, initialised.output
     has_new_migrations = migrations(ROOT).keys() != release.json("release.json")["migrations"].keys()
     assert ("upgraded the schema from version" in initialised.stdout) == has_new_migrations
-    if release.version == "0.2.0":
-        # With a later version in this column, its workers would not start again during an upgrade.
-        assert asyncio.run(query(postgres_dsn, "SELECT max(version) FROM tidelog_log.schema_version")) == [
-            (9,)
-        ]
     assert asyncio.run(repack(postgres_dsn)) > 0
     assert_reads_as_stored(installation, stored)
     assert set(throughput) <= set(asyncio.run(query(postgres_dsn, THROUGHPUT)))

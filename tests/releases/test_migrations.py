@@ -11,7 +11,7 @@ import pytest
 from tests.cli.running import Installation
 from tests.postgres.test_attachments import upgrade
 from tests.projections.tables import Tables
-from tests.releases.stored import RELEASES
+from tests.releases.stored import RELEASES, Release
 
 from tidelog.log.postgres.session import read_schema
 from tidelog_postgres.errors import SchemaTooNew
@@ -162,7 +162,7 @@ async def test_init_doctor_and_rebuild_accept_a_compatible_schema_of_a_later_rel
 
 
 async def test_a_role_with_grants_on_single_columns_still_reads_the_version(postgres_dsn, tmp_path):
-    await LAST.restore(postgres_dsn, tmp_path)
+    await Release("0.10.0").restore(postgres_dsn, tmp_path)  # the last one without the column `added_to`
     role = f"role_{uuid4().hex}"
     async with Tables.of(postgres_dsn) as tables:
         await tables.connection.execute(

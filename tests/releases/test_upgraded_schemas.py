@@ -81,8 +81,6 @@ async def new_dsn(postgres_server):
 async def test_an_upgraded_database_equals_a_new_one(release, postgres_dsn, new_dsn, tmp_path):
     await release.restore(postgres_dsn, tmp_path)
     await upgrade(postgres_dsn)
-    async with Tables.of(postgres_dsn) as tables:
-        await tables.rows("SELECT tidelog_log.finalize()")
 
     sort_columns = release.version == "0.1.0"  # 0.2.0 has changed their order for new databases
     upgraded = await definitions(postgres_dsn, sort_columns=sort_columns)

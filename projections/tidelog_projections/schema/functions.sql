@@ -115,13 +115,9 @@ SELECT * FROM (
     FROM jobs
 ) AS steps WHERE sequence IS NOT NULL;
 
--- All projectors delete the oldest transitions of a job through the view. Projectors of 0.2.0 also insert through it.
+-- Projectors delete the oldest transitions of a job through the view.
 CREATE OR REPLACE FUNCTION write_transition() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    IF TG_OP = 'INSERT' THEN
-        INSERT INTO stored_transitions VALUES (NEW.*) ON CONFLICT DO NOTHING;
-        RETURN NEW;
-    END IF;
     DELETE FROM stored_transitions WHERE job_id = OLD.job_id AND ordinal = OLD.ordinal;
     IF NOT FOUND THEN
         UPDATE jobs SET
@@ -139,7 +135,7 @@ BEGIN
     IF (SELECT relkind FROM pg_class WHERE oid = to_regclass('job_transitions')) = 'v'
         AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = 'write_transition'::regproc)
     THEN
-        CREATE TRIGGER write_transition INSTEAD OF INSERT OR DELETE ON job_transitions
+        CREATE TRIGGER write_transition INSTEAD OF DELETE ON job_transitions
         FOR EACH ROW EXECUTE FUNCTION write_transition();
     END IF;
 END $$;
@@ -147,7 +143,7 @@ END $$;
 -- ======== 4. Data keys ==============================================================================================
 
 -- Merges a row of a backup into `data_keys`. An erased key stays out, and so does one that the table has. If the name
--- has another key by now, the row gets a line feed and its creation time after the name: release 0.3.0 needs unique names.
+-- has another key by now, the row gets a line feed and its creation time after the name, because names are unique.
 CREATE OR REPLACE FUNCTION merge_data_key() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
     key_name text COLLATE "C" := split_part(NEW.name, E'\n', 1);

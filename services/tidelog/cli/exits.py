@@ -57,7 +57,6 @@ def exit_code(error: TidelogError) -> int:
     failed = (
         client.CommandRefused,
         port.TopicMismatch,
-        port.OldReleaseRuns,
         projections.ProjectionRefused,
         projections.SchemaTooNew,
         projections.RebuildRunning,

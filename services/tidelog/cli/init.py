@@ -19,14 +19,6 @@ if TYPE_CHECKING:
 
 
 async def init(
-    finalize: Annotated[
-        bool,
-        typer.Option(
-            "--finalize",
-            help="At the end of an upgrade from 0.2.0: compress the log in Postgres, and refuse "
-            "processes of that release from now on. Fails while one is running.",
-        ),
-    ] = False,
     reply_partitions: Annotated[
         int | None,
         typer.Option(
@@ -75,10 +67,6 @@ async def init(
     result = await initialise(settings, reply_partitions)
     if not skip_indexes and result.schema_found:  # a new schema has all its indexes
         await _build_indexes(settings)
-    if finalize:
-        async with open_log(settings) as log:
-            is_new = await log.finalize_upgrade()
-        print_message("The upgrade is finalized." if is_new else "There is no upgrade to finalize.")
     if as_json:
         print_json(result)
         return

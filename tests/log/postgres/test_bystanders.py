@@ -18,11 +18,6 @@ from tidelog.log.postgres.moving import Forwarded, MovingLog
 HOUR = 3_600
 
 
-async def undo_finalizing(log):
-    """Until an upgrade is finalized, the log has no blocks, and is compacted in SQL."""
-    await log.session.fetch("DELETE FROM tidelog_log.schema_version WHERE version > 9")
-
-
 async def test_retention_spares_the_rows_and_blocks_of_other_topics(log):
     await log.create_topics([TopicSpec("short", 1, retention_seconds=HOUR), TopicSpec("kept", 1)])
     for count in (1, 9, 1):
@@ -44,8 +39,7 @@ async def test_repacking_spares_the_spans_of_other_topics(log):
 
 
 async def test_merging_the_spans_of_a_partition_spares_those_of_another(log):
-    await log.create_topics([TopicSpec("events", 2)])
-    await undo_finalizing(log)
+    await log.create_topics([TopicSpec("events", 2, retention_seconds=HOUR)])  # too short for repacking
     await append(log, record("events", "kept", partition=1))
     await log.session.fetch(APPEND_WITH_GAPS, 1_001)
     await log.clean()
@@ -54,25 +48,14 @@ async def test_merging_the_spans_of_a_partition_spares_those_of_another(log):
     assert values(await read_to_end(log, "events", 1)) == ["kept"]
 
 
-async def test_compaction_in_sql_spares_other_keys_other_partitions_and_recent_tombstones(log):
+async def test_compaction_spares_other_keys_other_partitions_and_recent_tombstones(log):
     await log.create_topics([TopicSpec("state", 2, Cleanup.COMPACT)])
-    await undo_finalizing(log)
     await append(log, record("state", "other", key="b"), record("state", "old"), record("state", None))
     await append(log, *(record("state", "kept", partition=1, key=key) for key in ("key", "b", "c")))
     for ahead, left in ((0, ["other", ""]), (2 * HOUR, ["other"])):
         await log.clean(ahead=ahead)
         assert values(await read_to_end(log, "state", 0)) == left
         assert values(await read_to_end(log, "state", 1)) == ["kept"] * 3
-
-
-async def test_a_tombstone_stays_until_sql_has_compacted_its_key(log):
-    await log.create_topics([TopicSpec("state", 1, Cleanup.COMPACT)])
-    await undo_finalizing(log)
-    await append(log, record("state", "old"), record("state", None))
-    await read_to_end(log, "state")
-    # A round in the background waits for more records before it compacts.
-    await log.session.fetch("SELECT tidelog_log.clean(tidelog_log.now_ms() + $1, 100)", 2_000 * HOUR)
-    assert values(await read_to_end(log, "state")) == ["old", ""]
 
 
 async def test_cleaning_spares_the_writers_and_members_that_are_alive(log):

@@ -36,16 +36,20 @@ async def test_compaction_changes_no_value_after_overlapping_transactions(
 
 async def test_appends_do_not_fill_the_gaps_between_kept_records(log: PostgresLog, postgres_dsn: str) -> None:
     await log.create_topics([TopicSpec("kept", 1), TopicSpec("short", 1, retention_seconds=0.001)])
-    # Single rows, as before an upgrade is finalized.
-    await log.session.fetch("DELETE FROM tidelog_log.schema_version WHERE version > 9")
-    value = "x" * 500
-    await append(log, *(record(topic, value) for _ in range(1_000) for topic in ("kept", "short")))
+
+    async def append_single_rows(count: int, *topics: str) -> None:
+        for _ in range(count // 5):  # more at once would become a block
+            await append(log, *(record(topic, "x" * 500) for _ in range(5) for topic in topics))
+
+    await append_single_rows(1_000, "kept", "short")
     await read_to_end(log, "short")
-    await log.clean()
-    assert await read_to_end(log, "short") == []
     connection = await asyncpg.connect(postgres_dsn)
+    # Only the retention, because the cleaner would also pack the kept rows.
+    while await connection.fetchval("SELECT tidelog_log.clean(tidelog_log.now_ms() + 1000, 0)"):
+        pass
+    assert await read_to_end(log, "short") == []
     await connection.execute("VACUUM tidelog_log.records")
-    await append(log, *(record("kept", value) for _ in range(500)))
+    await append_single_rows(500, "kept")
     pages = await connection.fetchval(
         "SELECT count(DISTINCT (ctid::text::point)[0]) FROM ("
         " SELECT ctid FROM tidelog_log.records WHERE value IS NOT NULL ORDER BY id DESC LIMIT 500) newest"

@@ -214,14 +214,7 @@ def judge_log(address: str, found: LogDescription) -> Finding:
     kind = {"kafka": "Kafka", "postgresql": "PostgreSQL"}.get(found.kind, found.kind)
     version = "" if found.version is None else f" {found.version}"
     brokers = f", {plural(found.brokers, 'broker')}" if found.brokers else ""
-    message = f"{address}: {kind}{version}{brokers}"
-    if found.is_finalized:
-        return Finding(_LOG, Health.OK, message)
-    message += ", not compressed until the upgrade from 0.2.0 is finalized"
-    if found.has_old_processes:
-        return Finding(_LOG, Health.OK, f"{message}; processes of that release may still be running")
-    advice = "If no role or application of 0.2.0 will start again, run `tidelog init --finalize`."
-    return Finding(_LOG, Health.WARNING, message, advice)
+    return Finding(_LOG, Health.OK, f"{address}: {kind}{version}{brokers}")
 
 
 def judge_postgres(found: Inspection) -> Finding:

@@ -52,15 +52,15 @@ ON CONFLICT (partition_id) DO UPDATE
 SET (cleaned_to, cleaned_at, resume_at, live_records, horizon, horizon_at) = ($3, $4, $5, $6, $7, $8)
 RETURNING true
 """
-# Cleaners of earlier releases obey this too. The new epoch ends a round that has read the old `horizon_at`,
-# and would save it again. A log that is not finalized is compacted in SQL, which has no horizon.
+# The new epoch ends a round that has read the old `horizon_at`, and would save it again. A log of 0.2.0 has
+# no horizon until `tidelog init` has finalized it, and an engine may start before that.
 _KEEP_TOMBSTONES: Final = """
 WITH kept AS (
     UPDATE tidelog_log.packing SET horizon_at = greatest(tidelog_log.now_ms(), $2) WHERE partition_id = $1
 ) SELECT tidelog_log.open_writer('the cleaner') WHERE tidelog_log.is_finalized()
 """
 _IS_CLEANER: Final = "SELECT tidelog_log.has_cleaner($1), tidelog_log.now_ms()"
-_DELETE: Final = "SELECT tidelog_log.clean($1, $2) OR tidelog_log.merge_spans()"
+_DELETE: Final = "SELECT tidelog_log.clean($1, 0) OR tidelog_log.merge_spans()"
 
 
 @dataclass(slots=True)
@@ -149,9 +149,9 @@ class Cleaner:
             "SELECT tidelog_log.cleaner_epoch(), ARRAY(SELECT id FROM tidelog_log.partitions)"
         )
         bounds = await publish(self._session, ids)  # some have no reader
-        if await self._delete(now, is_forced=is_forced):
+        if await self._delete(now):
             bounds = await publish(self._session, ids)
-        if epoch is None:
+        if epoch is None:  # a log of 0.2.0 that `tidelog init` has yet to finalize
             return False
         has_more = has_split = False
         damage: DamagedBlock | None = None
@@ -170,15 +170,15 @@ class Cleaner:
                 self._replaced += repacker.replaced
                 has_split |= retention_ms is not None and repacker.replaced > 0
         if has_split:
-            await self._delete(now, is_forced=is_forced)
+            await self._delete(now)
         if damage is not None:
             raise damage
         return has_more
 
-    async def _delete(self, now: int, *, is_forced: bool) -> bool:
+    async def _delete(self, now: int) -> bool:
         """Do the cleaning that runs in SQL alone, such as retention. Returns whether anything changed."""
         steps = 0
-        while (await self._session.fetch(_DELETE, now, 0 if is_forced else _COMPACT_AFTER))[0][0]:
+        while (await self._session.fetch(_DELETE, now))[0][0]:
             steps += 1
         return steps > 0
 

@@ -58,8 +58,8 @@ _QUIET_SECONDS: Final = 1.0
 """After this long without statements, the listener runs the next statement, so idle connections can close."""
 _LONGEST_PAUSE_SECONDS: Final = 2.0
 _FIRST_REPEAT_SECONDS: Final = 0.01
-_VERSION_OF_0_2_0: Final = 9
-"""Workers of 0.2.0 do not start if `schema_version` has a row with a higher version."""
+_LAST_ROW: Final = 9
+"""Every stored log has its later versions in this row of `schema_version`: see `stored_version.py`."""
 _LACKS_ENQUEUE: Final = """
 SELECT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'enqueue'
     AND pronamespace = to_regnamespace('tidelog'))
@@ -108,7 +108,7 @@ AS_OUTBOX: Final = Purpose(
 
 def read_schema() -> Schema:
     """The SQL that creates and upgrades the log."""
-    return Schema.read(SCHEMA, "tidelog.log.postgres", last_row=_VERSION_OF_0_2_0, is_damaged=_LACKS_ENQUEUE)
+    return Schema.read(SCHEMA, "tidelog.log.postgres", last_row=_LAST_ROW, is_damaged=_LACKS_ENQUEUE)
 
 
 def channel_of(partition_id: int) -> str:

@@ -10,7 +10,6 @@
 --   5. Enqueue   Applications call `tidelog.enqueue`, which appends a command in their own transaction. If the log
 --                is elsewhere, projectors forward it with `read_outbox` and `delete_forwarded`.
 --   6. Topics, and the repair of sequences after the database has moved.
---   7. What processes of release 0.2.0 call, until `finalize` shuts them out.
 --
 -- Every upgrade runs this file after the numbered ones, so a change here needs a new numbered file, even one with only a
 -- comment. Processes of the last release keep calling these functions: add one beside a function whose parameters change.
@@ -186,8 +185,6 @@ DECLARE
 BEGIN
     IF NOT append(writer, epoch, '{}', '{}', '{}', '{}', '{}') THEN  -- checks the fence
         RETURN false;
-    ELSIF NOT is_finalized() THEN
-        RAISE 'a failover has lost the finalization of the upgrade' USING ERRCODE = 'serialization_failure';
     END IF;
     ignored := check_ids(partition_ids);
     PERFORM pg_advisory_xact_lock(1910374403, c.partition_id) FROM (
@@ -275,6 +272,9 @@ BEGIN
     PERFORM pg_advisory_unlock(1910374404, partition_id), pg_advisory_unlock(1910374405, partition_id),
         set_config('synchronous_commit', 'off', true), pg_notify('tidelog_log_' || partition_id::text, '');
 END $$;
+
+-- Release 0.11.0 asks this before it writes blocks. Every log may have them since `022_finalize.sql`.
+CREATE OR REPLACE FUNCTION is_finalized() RETURNS boolean LANGUAGE sql STABLE AS $$ SELECT true $$;
 
 -- ======== 2. Publish and read =======================================================================================
 
@@ -479,19 +479,6 @@ BEGIN
     WHERE r.partition_id = $1 AND r.id >= from_id AND r.id < from_id + length ORDER BY r.id;
 END $$;
 
--- The end offset of a partition if each id that was ever taken has an offset or is known to be unused. Otherwise NULL,
--- and the caller needs `publish`, which searches the records. Only engines of 0.9.0 call it, during an upgrade.
-CREATE OR REPLACE FUNCTION settled_end(partition_id integer) RETURNS bigint LANGUAGE plpgsql
-SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
-BEGIN
-    RETURN (
-        SELECT tail.end_offset
-        FROM (SELECT * FROM tidelog_log.spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1) tail
-        WHERE pg_catalog.isempty(tail.gaps) AND pg_catalog.isempty(tail.old_gaps)
-            AND tail.next_id - 1 = pg_catalog.pg_sequence_last_value('tidelog_log.record_ids_' || $1::text)
-    );
-END $$;
-
 -- The offset after the last row or block that was appended before `at` (milliseconds since 1970).
 -- Bisects, because times grow with the offsets, except where a clock was set back.
 CREATE OR REPLACE FUNCTION offset_at(partition_id integer, low bigint, high bigint, at bigint) RETURNS bigint
@@ -607,14 +594,11 @@ LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off AS $$
     ) = ANY (has_cleaner.members), false)
 $$;
 
--- The epoch that all cleaners share; NULL while the log is not finalized. A crash or a failover ends it, as it ends
--- those of writers: the log may then have lost records that a cleaner has read.
+-- The epoch that all cleaners share. A crash or a failover ends it, as it ends those of writers: the log may then have
+-- lost records that a cleaner has read.
 CREATE OR REPLACE FUNCTION cleaner_epoch() RETURNS bigint LANGUAGE plpgsql SET search_path FROM CURRENT
 SET jit = off AS $$
 BEGIN
-    IF NOT is_finalized() THEN
-        RETURN NULL;
-    END IF;
     RETURN coalesce((SELECT w.epoch FROM writers w WHERE w.transactional_id = 'the cleaner'), open_writer('the cleaner'));
 END $$;
 
@@ -647,13 +631,12 @@ $$;
 -- Delete what retention no longer keeps: a part of one partition. Returns whether there may be more. `now` is in
 -- milliseconds since 1970. A block is deleted when its newest record has expired.
 --
--- Until the log is finalized, this also compacts, a partition after `compact_after` records. Then `cleaner.py` does.
+-- `compact_after` has no effect, but release 0.11.0 passes it. `cleaner.py` does the compaction.
 CREATE OR REPLACE FUNCTION clean(now bigint, compact_after bigint) RETURNS boolean
 LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     slice CONSTANT bigint := 2000;
-    compacts CONSTANT boolean := NOT is_finalized();
     topic record;
     p progress;
     span spans;
@@ -663,49 +646,37 @@ DECLARE
 BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);  -- after a crash, the next call deletes them again
     FOR topic IN
-        SELECT t.cleanup, t.retention_ms, q.id AS partition_id FROM partitions q JOIN topics t ON t.id = q.topic_id
-        WHERE CASE t.cleanup WHEN 'compact' THEN compacts ELSE t.retention_ms IS NOT NULL END ORDER BY q.id
+        SELECT t.retention_ms, q.id AS partition_id FROM partitions q JOIN topics t ON t.id = q.topic_id
+        WHERE t.cleanup = 'delete' AND t.retention_ms IS NOT NULL ORDER BY q.id
     LOOP
         SELECT * INTO p FROM progress b WHERE b.partition_id = topic.partition_id ORDER BY b.version DESC LIMIT 1;
         SELECT * INTO tail FROM spans s WHERE s.partition_id = p.partition_id ORDER BY s.start_offset DESC LIMIT 1;
         CONTINUE WHEN tail.partition_id IS NULL;
-        IF topic.cleanup = 'delete' THEN
-            CONTINUE WHEN p.start_offset >= tail.end_offset OR NOT lock_progress(p);
-            SELECT * INTO span FROM spans s
-            WHERE s.partition_id = p.partition_id AND s.start_offset <= p.start_offset
-            ORDER BY s.start_offset DESC LIMIT 1;
-            from_id := span.first_id + p.start_offset - span.start_offset;
-            to_id := span.first_id + span.end_offset - span.start_offset;
-            -- Up to the first row that stays, or that begins after the slice.
-            to_id := least(to_id, (
-                SELECT r.id FROM records r
-                WHERE r.partition_id = p.partition_id AND r.id >= from_id AND r.id < to_id
-                    AND (r.appended_at >= now - topic.retention_ms OR r.id >= from_id + slice)
-                ORDER BY r.id LIMIT 1
-            ), (
-                SELECT b.first_id FROM blocks b
-                WHERE b.partition_id = p.partition_id AND b.id >= from_id AND b.id < to_id
-                    AND (b.appended_at >= now - topic.retention_ms OR b.first_id >= from_id + slice)
-                ORDER BY b.id LIMIT 1
-            ));
-            CONTINUE WHEN to_id = from_id;
-            DELETE FROM records r WHERE r.partition_id = p.partition_id AND r.id >= from_id AND r.id < to_id;
-            DELETE FROM blocks b WHERE b.partition_id = p.partition_id AND b.id >= from_id AND b.id < to_id;
-            p.start_offset := p.start_offset + to_id - from_id;
-            -- The newest span stays: it says how far the partition was looked at.
-            DELETE FROM spans s WHERE s.partition_id = p.partition_id AND s.start_offset = span.start_offset
-                AND s.end_offset <= p.start_offset AND s.start_offset < tail.start_offset;
-        ELSE
-            CONTINUE WHEN tail.next_id - p.compacted_to <= compact_after OR NOT lock_progress(p);
-            to_id := least(tail.next_id, p.compacted_to + slice);
-            DELETE FROM records old USING (
-                SELECT r.key, max(r.id) AS id FROM records r
-                WHERE r.partition_id = p.partition_id AND r.id >= p.compacted_to AND r.id < to_id GROUP BY r.key
-            ) newest
-            WHERE old.partition_id = p.partition_id AND old.is_compacted AND old.key = newest.key
-                AND old.id < newest.id;
-            p.compacted_to := to_id;
-        END IF;
+        CONTINUE WHEN p.start_offset >= tail.end_offset OR NOT lock_progress(p);
+        SELECT * INTO span FROM spans s
+        WHERE s.partition_id = p.partition_id AND s.start_offset <= p.start_offset
+        ORDER BY s.start_offset DESC LIMIT 1;
+        from_id := span.first_id + p.start_offset - span.start_offset;
+        to_id := span.first_id + span.end_offset - span.start_offset;
+        -- Up to the first row that stays, or that begins after the slice.
+        to_id := least(to_id, (
+            SELECT r.id FROM records r
+            WHERE r.partition_id = p.partition_id AND r.id >= from_id AND r.id < to_id
+                AND (r.appended_at >= now - topic.retention_ms OR r.id >= from_id + slice)
+            ORDER BY r.id LIMIT 1
+        ), (
+            SELECT b.first_id FROM blocks b
+            WHERE b.partition_id = p.partition_id AND b.id >= from_id AND b.id < to_id
+                AND (b.appended_at >= now - topic.retention_ms OR b.first_id >= from_id + slice)
+            ORDER BY b.id LIMIT 1
+        ));
+        CONTINUE WHEN to_id = from_id;
+        DELETE FROM records r WHERE r.partition_id = p.partition_id AND r.id >= from_id AND r.id < to_id;
+        DELETE FROM blocks b WHERE b.partition_id = p.partition_id AND b.id >= from_id AND b.id < to_id;
+        p.start_offset := p.start_offset + to_id - from_id;
+        -- The newest span stays: it says how far the partition was looked at.
+        DELETE FROM spans s WHERE s.partition_id = p.partition_id AND s.start_offset = span.start_offset
+            AND s.end_offset <= p.start_offset AND s.start_offset < tail.start_offset;
         PERFORM save_progress(p);
         RETURN true;
     END LOOP;
@@ -713,17 +684,7 @@ BEGIN
     DELETE FROM writers w WHERE w.used_at < statement_timestamp() - interval '7 days';
     DELETE FROM heartbeats h USING groups g
     WHERE h.group_id = g.id AND h.expires_at < statement_timestamp() - interval '1 minute';
-    IF NOT compacts THEN
-        RETURN false;
-    END IF;
-    DELETE FROM records r WHERE (r.partition_id, r.id) IN (
-        SELECT t.partition_id, t.id FROM records t CROSS JOIN LATERAL (
-            SELECT * FROM progress b WHERE b.partition_id = t.partition_id ORDER BY b.version DESC LIMIT 1
-        ) b
-        WHERE t.is_compacted AND t.value IS NULL AND t.appended_at < now - 3600000 AND t.id < b.compacted_to
-        LIMIT slice
-    );
-    RETURN FOUND;
+    RETURN false;
 END $$;
 
 -- Replace the rows and blocks from `from_id` to `to_id` with new blocks. The caller has read `old_length` records
@@ -1107,6 +1068,24 @@ BEGIN
     END IF;
 END $$;
 
+-- As `read_stored`, for an outbox. It has only single rows, because the cleaner leaves it out.
+CREATE OR REPLACE FUNCTION read(partition_ids integer[], offsets bigint[], max_records integer, max_bytes bigint)
+RETURNS TABLE (partition_id integer, "offset" bigint, key bytea, value bytea, headers bytea)
+LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
+DECLARE
+    is_block boolean;
+BEGIN
+    FOR partition_id, "offset", key, value, headers, is_block IN
+        SELECT r.partition_id, r."offset", r.key, r.value, r.headers, r.block IS NOT NULL
+        FROM read_stored(partition_ids, offsets, max_records, max_bytes) r
+    LOOP
+        IF is_block THEN
+            RAISE 'this process cannot read a compressed block of the log. Upgrade it' USING ERRCODE = 'TL002';
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+
 -- The oldest records of an outbox. The caller forwards them and calls `delete_forwarded` in the same transaction.
 -- Returns nothing if another process is forwarding.
 CREATE OR REPLACE FUNCTION read_outbox(commands text, max_records integer, max_bytes bigint)
@@ -1290,93 +1269,5 @@ BEGIN
     IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = 'repair_before_insert'::regproc) THEN
         CREATE TRIGGER repair_sequences BEFORE INSERT ON topics EXECUTE FUNCTION repair_before_insert();
         CREATE TRIGGER repair_sequences BEFORE INSERT ON groups EXECUTE FUNCTION repair_before_insert();
-    END IF;
-END $$;
-
--- ======== 7. Release 0.2.0 ==========================================================================================
-
--- Release 0.2.0 cannot read blocks. So none is written before the log is finalized, and from then on the functions
--- with which that release reads or joins a group refuse it.
-
--- Let the log have blocks. Workers of 0.2.0 refuse to start at version 12. Only compaction in SQL has used the
--- indexes. Appends wait behind the lock for dropping them, so this gives up if a long transaction is in the way.
-CREATE OR REPLACE FUNCTION finalize() RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET lock_timeout = '3s' AS $$
-BEGIN
-    DROP INDEX IF EXISTS records_key, records_tombstones;
-    INSERT INTO schema_version (version) VALUES (12) ON CONFLICT DO NOTHING;
-    RETURN true;
-EXCEPTION WHEN lock_not_available THEN
-    RETURN false;
-END $$;
-
-CREATE OR REPLACE FUNCTION is_finalized() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
-BEGIN
-    RETURN EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12);
-END $$;
-
--- Refuse a process of 0.2.0, or note that one is still running.
-CREATE OR REPLACE FUNCTION admit_old_release() RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT
-SET jit = off AS $$
-BEGIN
-    IF is_finalized() THEN
-        RAISE 'this log has compressed blocks, which Tidelog 0.2.0 cannot read. Upgrade this process'
-            USING ERRCODE = 'TL002';
-    ELSIF abs(now_ms() - coalesce(pg_sequence_last_value('old_release_seen_at'), 0)) > 1000 THEN
-        PERFORM setval('old_release_seen_at', now_ms());
-    END IF;
-END $$;
-
-CREATE OR REPLACE FUNCTION publish(partition_ids integer[])
-RETURNS TABLE (partition_id integer, start_offset bigint, end_offset bigint)
-LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
-BEGIN
-    PERFORM admit_old_release();
-    RETURN QUERY SELECT * FROM publish(partition_ids, 20000);
-END $$;
-
-CREATE OR REPLACE FUNCTION heartbeat(group_id integer, sender text, seconds double precision)
-RETURNS TABLE (member text, partitions integer[]) LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
-BEGIN
-    PERFORM admit_old_release();
-    RETURN QUERY SELECT * FROM renew_member(group_id, sender, seconds);
-END $$;
-
--- Read single rows; `read_outbox` uses it too. A call may begin before the log is finalized and then find a block.
-CREATE OR REPLACE FUNCTION read(partition_ids integer[], offsets bigint[], max_records integer, max_bytes bigint)
-RETURNS TABLE (partition_id integer, "offset" bigint, key bytea, value bytea, headers bytea)
-LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
-DECLARE
-    is_block boolean;
-BEGIN
-    FOR partition_id, "offset", key, value, headers, is_block IN
-        SELECT r.partition_id, r."offset", r.key, r.value, r.headers, r.block IS NOT NULL
-        FROM read_stored(partition_ids, offsets, max_records, max_bytes) r
-    LOOP
-        IF is_block THEN
-            RAISE 'this process cannot read a compressed block of the log. Upgrade it' USING ERRCODE = 'TL002';
-        END IF;
-        RETURN NEXT;
-    END LOOP;
-END $$;
-
-CREATE OR REPLACE FUNCTION publish_and_read(
-    partition_ids integer[], offsets bigint[], max_records integer, max_bytes bigint
-) RETURNS TABLE (partition_id integer, "offset" bigint, end_offset bigint, key bytea, value bytea, headers bytea)
-LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
-#variable_conflict use_column
-DECLARE
-    is_behind boolean := false;
-BEGIN
-    -- Sorted, because `publish` locks them.
-    FOR partition_id, "offset", end_offset IN
-        SELECT * FROM publish(ARRAY(SELECT id FROM unnest(partition_ids) id ORDER BY id))
-    LOOP
-        is_behind := is_behind OR offsets[array_position(partition_ids, partition_id)] < end_offset;
-        RETURN NEXT;
-    END LOOP;
-    IF is_behind THEN
-        RETURN QUERY SELECT r.partition_id, r."offset", NULL::bigint, r.key, r.value, r.headers
-        FROM read(partition_ids, offsets, max_records, max_bytes) r;
     END IF;
 END $$;
