@@ -268,9 +268,9 @@ def test_pytest_django_on_sqlite_needs_no_server(tmp_path):
 def test_a_task_survives_its_worker_with_the_settings_of_the_page(postgres_dsn, tmp_path):
     apps = ["mail", "tidelog.django"]
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), INSTALLED_APPS=apps, ROOT_URLCONF=None)
-    [shown] = re.findall(r"^TASKS = .*\nTIDELOG = .*", PAGE.read_text(), re.MULTILINE)
+    [shown] = re.findall(r"^TASKS = .*", PAGE.read_text(), re.MULTILINE)
     with (project.folder / "shop/settings.py").open("a") as settings:
-        settings.write(f"{shown}\nTIDELOG['PARTITIONS'] = 1\nfrom tidelog import Retry\n")
+        settings.write(f"{shown}\nTIDELOG = {{'PARTITIONS': 1}}\nfrom tidelog import Retry\n")
         settings.write("TASKS['once'] = TASKS['default'] | {'OPTIONS': {'RETRY': Retry(1)}}\n")
     project.write(
         "mail/tasks.py",

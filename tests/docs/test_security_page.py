@@ -13,7 +13,7 @@ import pytest
 from tests.cli.running import Installation
 from tests.docs.blocks import ROOT
 
-from tidelog import App, JobContext, Retry
+from tidelog import App, Retry, StrictContext
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.topics import Topics
 from tidelog.monitor.security.access import Scope
@@ -52,7 +52,7 @@ async def test_encryption_hides_values_but_no_names() -> None:
     app = App(encryption=Encryption(KEYS))
 
     @app.job("export", retry=Retry(max_attempts=1))
-    async def export(ctx: JobContext, email: str) -> None:
+    async def export(ctx: StrictContext, email: str) -> None:
         await ctx.step("open-step", lambda: "hidden-step")
         raise PermissionError(email)
 
