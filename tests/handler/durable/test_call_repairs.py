@@ -465,6 +465,30 @@ async def test_a_new_call_does_not_overtake_a_cancelled_one(shop: Shop, requeue_
         assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2])
 
 
+@pytest.mark.parametrize(
+    "step_seconds", [1, 5], ids=["before the child stops", "after the child has stopped"]
+)
+async def test_calls_that_wait_for_a_stopping_child_hold_up_no_other_branch(shop: Shop, step_seconds) -> None:
+    write, times = writer(shop), []
+
+    async def parent(ctx: StrictContext) -> None:
+        async def other() -> None:
+            await ctx.wait_for("go", timeout=600)
+            await ctx.step("step", asyncio.sleep, step_seconds)
+            await ctx.sleep("nap", 1)
+            await ctx.step("note", lambda: times.append(h.now))
+
+        await ctx.gather(other(), *(ctx.call(f"v{n}", write.job(n), order_key="row") for n in (1, 2, 3)))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(5.5)
+        await h.signal_job(JOB, "go")
+        await h.requeue(JOB)
+        expected = h.now + timedelta(seconds=step_seconds + 1)
+        await h.run_until_idle()
+        assert (h.job(JOB).state, shop.ran, times) == ("Succeeded", [1, 2, 3], [expected])
+
+
 async def test_a_cancelled_child_with_an_order_key_that_has_lost_a_race_stays_cancelled(shop: Shop) -> None:
     write = writer(shop)
 

@@ -323,6 +323,8 @@ class BranchScheduler:
         self._attempt.check_replayed(f"waits for {next(iter(waiting)).name!r}")
         for operation in waiting:
             operation.check_wait()
+        if self._attempt.grant.stopping_call:  # only the worker knows which calls may begin meanwhile
+            return waiting_for(self._attempt, waiting)
         waits = [wait for operation in waiting for wait in operation.waits]
         forks = {branch.parent for each, branch in waiting.items() if isinstance(each, CallOperation)}
         if len(forks) != 1 or (fork := forks.pop()) is None or not fork.calls:

@@ -288,7 +288,8 @@ def waiting_for(
     attempt: StrictAttempt, operations: Collection[StrictOperation], *, all_calls: bool = False
 ) -> Waiting:
     """The wait for some operations. It has only as many pauses between tries as the job has room for."""
-    waits = [wait for each in operations for wait in each.waits]
+    # Several calls may wait for the same stopping child.
+    waits = list({wait.name: wait for each in operations for wait in each.waits}.values())
     pauses = [wait for each in operations if isinstance(each, StepOperation) for wait in each.waits]
     if len(pauses) == len(waits) and attempt.room.is_full:
         return Waiting(WaitSpec(kind=WaitKind.SNOOZE), DueTime(at=min(pause.until for pause in pauses)))
