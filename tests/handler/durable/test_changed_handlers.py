@@ -356,7 +356,7 @@ async def test_an_older_worker_returns_a_job_with_a_newer_wait(shop, is_open):
     assert (job.state, shop.effects) == ("Quarantined", [])
     assert "of version 2 has" in job.terminal_cause
     assert ("begun a wait" in job.terminal_cause) == is_open
-    assert "a wait, and this one has version 1. Deploy that version" in job.terminal_cause
+    assert "a wait, and this one has 1. Deploy that version" in job.terminal_cause
 
 
 async def test_a_job_that_a_renamed_step_has_stopped_can_be_undone(shop):

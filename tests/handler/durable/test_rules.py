@@ -142,7 +142,7 @@ async def test_an_older_handler_leaves_the_job_to_the_newer_one(shop, is_strict)
     shop.deploy(with_steps(shop, "a") if is_strict else without_steps(shop))
     job = await shop.finish()
     assert (job.state, shop.effects) == ("Quarantined", ["b", "x"])
-    assert "a strict handler of version 2" in job.terminal_cause
+    assert ("a handler of version 2" if is_strict else "takes no StrictContext") in job.terminal_cause
 
 
 @pytest.mark.parametrize(
@@ -176,3 +176,13 @@ def test_wrong_declarations_are_refused(shop):
             App().job("work", **options)(handler)
     with pytest.raises(ValueError, match="more than 0 seconds"):
         Step("a", timeout=0)
+
+
+def test_the_argument_that_the_manual_of_0_11_0_shows_is_accepted():
+    assert App(name="shop", edition=2).name == "shop"
+
+
+@pytest.mark.parametrize("edition", [0, 1, 3, "2", 2.0, True, None, []])
+def test_any_other_edition_is_refused_with_the_step_to_take(edition):
+    with pytest.raises(DefinitionError, match=r"only one set of rules\. Remove it.*CHANGELOG"):
+        App(edition=edition)

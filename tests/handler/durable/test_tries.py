@@ -237,7 +237,7 @@ async def test_steps_keep_their_versions_when_a_requeue_drops_a_failure_before_t
     shop.deploy(old)
     job = await shop.requeue(retry_failed=True)
     assert (job.state, shop.effects) == ("Quarantined", ["mail!", "mail!", "pay"])
-    assert "a strict handler of version 2" in job.terminal_cause
+    assert "a handler of version 2" in job.terminal_cause
     shop.deploy(new, version=2)
     await shop.requeue()
     assert shop.effects == ["mail!", "mail!", "pay", "mail"]
