@@ -6,7 +6,7 @@ from typing import Final
 
 from tidelog_postgres.connection import SCHEMA
 from tidelog_postgres.migration import Schema
-from tidelog_projections.old_stats import keeping_queue_stats
+from tidelog_projections.old_data import keeping_queue_stats
 
 SWAP_LOCK: Final = 0x71DE_0002
 """Advisory lock: shared by every batch, exclusive while an upgrade or a rebuild changes the projection."""

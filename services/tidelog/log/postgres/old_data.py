@@ -1,5 +1,7 @@
 """Imports the SQLite file in which release 0.1.0 kept the log.
 
+A reader can skip this module, because nothing else in the log depends on it.
+
 Each record keeps its offset, because the engines' state, the tables and the observers name offsets. The
 import is one transaction, so it may be killed and repeated. The file is only read.
 """
@@ -22,7 +24,7 @@ from tidelog_postgres.silence import VOUCHED_LOCK
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
 
-_logger: Final = logging.getLogger(__name__)
+_logger: Final = logging.getLogger("tidelog.log.postgres.sqlite_import")
 
 _APPLICATION_ID: Final = 0x5449_4445
 _VERSION: Final = 2

@@ -1,5 +1,7 @@
 """Keeps the table `queue_stats` of release 0.1.0 through migration 009, which drops it.
 
+A reader can skip this module, because it acts only in an upgrade from that release.
+
 The table is renamed, and an empty one is dropped in its place. The view `queue_stats` shows its rows.
 Users' views follow a renamed table, so they are then moved to that view.
 """
