@@ -69,9 +69,6 @@ class Table:
     async def positions(self) -> dict[Partition, ProjectionPosition]:
         return {}
 
-    async def wake(self) -> None:
-        pass
-
     async def diagnose(self, job_id: JobId) -> JobDiagnostics:
         return JobDiagnostics(job=await self.job(job_id))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 from tidelog.log.port import Isolation, Reader, Record, TopicPartition
 from tidelog.log.tail import bounds_of, first_records, newest_records
 from tidelog.util.clock import gather
-from tidelog.util.together import both
 from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.jsontext import NotJson, loads
@@ -24,7 +22,6 @@ FRESH_SECONDS: Final = 2.0
 """How long a read waits for Postgres to catch up with the log."""
 LOG_TIMEOUT: Final = 10.0
 """How long one search in the log may take."""
-_POLL_INTERVAL: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,9 +129,17 @@ class HasPositions(Protocol):
         """The position of each partition that was read from."""
         ...
 
-    async def wake(self) -> None:
-        """Make projectors write what they hold back."""
+    async def wait_for_offset(self, partition: Partition, offset: int, *, timeout: float) -> bool:
+        """Wait until the records before an offset can be read. False after `timeout` seconds."""
         ...
+
+
+async def end_of_events(log: Log, topic: str, partition: Partition) -> int:
+    """The offset that Postgres must reach to show all that has happened in a partition so far.
+
+    It counts open transactions, since Kafka may show their replies before their events.
+    """
+    return await log.end_offset(TopicPartition(topic, partition), Isolation.UNCOMMITTED)
 
 
 async def wait_until_fresh(
@@ -145,17 +150,15 @@ async def wait_until_fresh(
     Returns the partitions that are still behind after `FRESH_SECONDS`. Raises as the log and Postgres do.
     """
     deadline = time.monotonic() + FRESH_SECONDS
-    behind = _behind(*await both(_ends(log, topic, queue), projection.positions()))
-    if not behind:
-        return []
-    await projection.wake()
-    behind = await _ends_of_records(log, topic, behind)
-    while behind := _behind(behind, await projection.positions()):
-        if time.monotonic() > deadline:
-            return sorted(behind)
-        await projection.wake()
-        await asyncio.sleep(_POLL_INTERVAL)
-    return []
+    count = await log.partitions(topic)
+    partitions = list(map(Partition, range(count))) if queue is None else [partition_of(queue, count)]
+    ends = await gather(end_of_events(log, topic, each) for each in partitions)
+    seconds = max(0.0, deadline - time.monotonic())
+    reached = await gather(
+        projection.wait_for_offset(each, end, timeout=seconds)
+        for each, end in zip(partitions, ends, strict=True)
+    )
+    return [each for each, is_fresh in zip(partitions, reached, strict=True) if not is_fresh]
 
 
 async def seconds_behind(
@@ -167,8 +170,11 @@ async def seconds_behind(
         LogUnavailable: the log does not answer.
         OffsetOutOfRange: the positions belong to another log, or retention has deleted the next event.
     """
-    ends = await _ends(log, topic, None)
-    lags = await projection_lags(log, topic, positions, _behind(ends, positions))
+    partitions = [Partition(each) for each in range(await log.partitions(topic))]
+    ends = await gather(log.end_offset(TopicPartition(topic, each)) for each in partitions)
+    lags = await projection_lags(
+        log, topic, positions, _behind(dict(zip(partitions, ends, strict=True)), positions)
+    )
     return max(0, now - min((lag.oldest or now for lag in lags), default=now)) / SECOND
 
 
@@ -186,13 +192,6 @@ async def projection_lags(
     return list((await partition_lags(log, offsets, newest)).values())
 
 
-async def _ends(log: Log, topic: str, queue: QueueName | None) -> dict[Partition, int]:
-    count = await log.partitions(topic)
-    partitions = map(Partition, range(count)) if queue is None else [partition_of(queue, count)]
-    asked = {partition: log.end_offset(TopicPartition(topic, partition)) for partition in partitions}
-    return dict(zip(asked, await gather(asked.values()), strict=True))
-
-
 def _behind(
     ends: Mapping[Partition, int], positions: Mapping[Partition, ProjectionPosition]
 ) -> dict[Partition, int]:
@@ -202,10 +201,3 @@ def _behind(
         for partition, end in ends.items()
         if (positions[partition].next_offset if partition in positions else 0) < end
     }
-
-
-async def _ends_of_records(log: Log, topic: str, partitions: Iterable[Partition]) -> dict[Partition, int]:
-    """The offset after the newest record of each partition. Kafka's end offset also counts markers."""
-    tps = [TopicPartition(topic, partition) for partition in partitions]
-    newest = await newest_records(log, tps, timeout=LOG_TIMEOUT)
-    return {Partition(tp.partition): record.offset + 1 for tp, record in newest.items()}
