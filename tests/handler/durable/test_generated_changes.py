@@ -6,6 +6,7 @@ Their branches share no results here, because a step that is added, removed or r
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from copy import deepcopy
 
@@ -77,8 +78,28 @@ async def test_a_deploy_forgets_nothing_or_stops_the_job(change):
     assert seen["Succeeded"] >= SEEDS / 2
 
 
+async def declare_what_a_new_path_skips(world, known):
+    """Follow the advice of the only stop that a correct handler may meet after `retry_failed` and a deploy.
+
+    A retry may lead to a step that the job has never had. No worker can tell that from a renamed step.
+    """
+    removed = []
+    while stop := re.search(
+        r"begins '(\w+)'.*only the retry.*add '(\w+)'", world.h.job(JOB).terminal_cause or ""
+    ):
+        assert stop[1] not in known
+        assert stop[2] not in removed
+        removed.append(stop[2])
+        world.deploy(world.program, removed_steps=removed)
+        await world.h.requeue(JOB)
+        await world.h.advance(LONGEST_RUN)
+    return removed
+
+
 @pytest.mark.parametrize("option", ["plain", "retry_failed", "from_step", "fresh"])
-async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option):
+@pytest.mark.parametrize("is_deployed", [False, True], ids=["same version", "higher version"])
+async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option, is_deployed):
+    """The handler is correct, so it continues after each kind of requeue, even with a higher version."""
     seen = Counter()
     for seed in range(2 * SEEDS):
         rng = random.Random(f"{option} {seed}")  # noqa: S311
@@ -92,7 +113,10 @@ async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option)
                     continue
                 await send_signals(world, rng, 1 / 2)
                 world.is_repaired, world.effects = True, []
-                step = rng.choice(sorted(work_in(await world.h.steps(JOB))))
+                if is_deployed:
+                    world.deploy(program)
+                known = work_in(await world.h.steps(JOB))
+                step = rng.choice(sorted(known))
                 options = {} if option == "plain" else {option: step if option == "from_step" else True}
                 try:
                     await world.h.requeue(JOB, **options)
@@ -100,11 +124,14 @@ async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option)
                     continue
                 kept = {step.name for step in await world.h.steps(JOB)}
                 await world.h.advance(LONGEST_RUN)
+                if is_deployed and option == "retry_failed":
+                    seen["declared"] += bool(await declare_what_a_new_path_skips(world, known))
                 job, straight = world.h.job(JOB), StraightRun(await world.h.steps(JOB))
                 assert kept.isdisjoint(name for name, *_ in world.effects)
                 seen[job.state] += 1
-                assert "InvalidStep" not in str(job.terminal_cause)
+                assert "InvalidStep" not in str(job.terminal_cause), job.terminal_cause
                 has_cleaned_up = any("lost" in (event.marks or ()) for event in world.recorded())
                 if job.state == "Succeeded" and not (option == "retry_failed" and has_cleaned_up):
                     assert job.output_value == await straight.run(Program(straight, world).run(program))
     assert seen["Succeeded"] >= SEEDS / 3
+    assert seen["declared"] <= seen["Succeeded"] / 10

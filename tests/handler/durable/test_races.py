@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from tests.handler.durable.shop import JOB
@@ -190,3 +191,22 @@ async def test_a_caught_failure_does_not_lose_its_race_in_a_new_version(shop, ne
         assert "begins 'log' without having met the step 'pack'" in job.terminal_cause
         shop.deploy(release("pack"), version=3)
         assert ((await shop.requeue()).output_value, shop.effects) == ("failed", ["pack!"])
+
+
+async def test_retry_failed_after_a_deploy_does_not_take_later_steps_for_the_past_of_a_loser(shop):
+    async def handler(ctx: StrictContext):
+        async def notify(how, pause):
+            with suppress(StepFailed):
+                await ctx.step(Step(how, retry=ONCE), shop.do, how)
+            await ctx.sleep(f"after-{how}", pause)
+
+        await ctx.race("race", sms=notify("sms", 100), mail=notify("mail", 1))
+        await ctx.step("charge", shop.do, "charge")
+        await ctx.step(Step("ship", retry=ONCE), shop.do, "ship")
+
+    shop.broken = {"sms", "mail", "ship"}
+    await shop.run(handler)
+    shop.broken, shop.effects = set(), []
+    shop.deploy(handler, version=2)
+    job = await shop.requeue(retry_failed=True)
+    assert (job.terminal_cause, job.state, shop.effects) == (None, "Succeeded", ["mail", "ship"])

@@ -113,6 +113,8 @@ class Fork:
         """
         past, race = attempt.past, self.race
         cancelled = () if race is None else race.cancelled
+        if race is not None and race.position is not None:
+            position = min(position, race.position)  # a retried step of the winner is recorded after the race
         what = "A gather would fail" if race is None else f"A branch would lose the race {race.name!r}"
         for branch, operation in (leaf for each in self.live if not each.is_bare for leaf in each.leaves()):
             if operation.is_abandoned or operation.name in cancelled or past.is_old(operation.name):
