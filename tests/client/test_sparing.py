@@ -194,7 +194,8 @@ def test_only_the_older_changes_of_a_debounce_are_spared_and_an_id_requeues_them
         assert prices["hat"] == 1
 
 
-async def test_without_undos_the_cursor_of_a_cancel_is_that_of_release_0_9_0(h):
+async def test_without_undos_the_cursor_of_a_cancel_has_no_suffix(h):
+    """The previous release writes and reads this format, and may serve the next call."""
     await h.enqueue_many([ship.job() for _ in range(3)])
     after = (await h.client.jobs(states=["Scheduled"]).cancel(limit=1)).after
     assert read_cursor(
