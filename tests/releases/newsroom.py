@@ -35,7 +35,7 @@ async def report(ctx: StrictContext, trouble: str) -> None:
 
 @app.job("commission", queue="newsroom")
 async def commission(ctx: StrictContext) -> str:
-    """Enqueues a job from the worker's process, where the command can take the shortcut of 0.9.0."""
+    """Enqueues a job from the worker's process, where 0.9.0 let the command bypass the log."""
 
     async def enqueue() -> str:
         return await ctx.client.enqueue(report.job("none"), delay=DECADES)

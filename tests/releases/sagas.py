@@ -1,4 +1,4 @@
-"""An application with what came with 0.7.0: undos, points of no return, and edition 2.
+"""An application with what came with 0.7.0: undos, and points of no return.
 
 As in `travel.py`, each step and each undo appends a line to `steps.txt`. The undo of the seat fails or sleeps
 in the jobs that ask for it, until a file `repaired` exists.
@@ -9,7 +9,7 @@ from tests.releases.travel import DECADES, FAR_FUTURE, is_repaired, note
 from tidelog import App, CancelJob, GiveUp, StrictContext
 from tidelog.encryption import Encryption, Keys
 
-app = App(name="sagas", edition=2, encryption=Encryption(Keys({"first": bytes(range(32))}, current="first")))
+app = App(name="sagas", encryption=Encryption(Keys({"first": bytes(range(32))}, current="first")))
 
 
 @app.job("undo", queue="undos")

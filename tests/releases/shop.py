@@ -1,4 +1,4 @@
-"""The application of these tests. Every release must run it, so it uses only what 0.1.0 had.
+"""The application of these tests. Every stored installation has its jobs.
 
 Handlers and the observer append a line to `runs.txt` and `events.txt` in the working directory.
 """

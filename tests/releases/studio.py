@@ -1,4 +1,4 @@
-"""An application with what came with 0.5.0: strict handlers and large values.
+"""An application with what came with 0.5.0: durable handlers and large values.
 
 `plain` and `encrypted` have the same handlers, each in queues of its own. Each step and each child appends a
 line to `steps.txt` in the working directory. As in `travel.py`, the unreliable ones fail until a file

@@ -198,7 +198,7 @@ def test_stored_jobs_with_steps_waits_and_data_keys_finish(installation, postgre
 
 @pytest.mark.parametrize("release", RELEASES[3:], ids=str)
 def test_stored_jobs_with_calls_failures_and_erasures_keep_their_branches(installation, postgres_dsn):
-    by_wallet = "wallet after 51, declined with code 51"
+    by_wallet = "wallet after declined with code 51"
     expected = {
         "calling": "train (DeadLettered) and room 7 for 39.98",
         "failed-call": "flight",
@@ -217,7 +217,7 @@ def test_stored_jobs_with_calls_failures_and_erasures_keep_their_branches(instal
             erased = await client.wait("travel/erased", 60)
             return erased, {key: (await client.wait(f"travel/{key}", 60)).output_value for key in expected}
 
-    (installation.folder / "tests").symlink_to(FOLDER.parent)  # a recorded exception names its module
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
     (installation.folder / "repaired").touch()
     assert installation.run("init").exit_code == 0
     with installation.start("up", "tests.releases.travel:app", "--no-monitor") as process:
@@ -235,7 +235,7 @@ def test_stored_jobs_with_calls_failures_and_erasures_keep_their_branches(instal
 
 @pytest.mark.parametrize("queue", studio.APPS)
 @pytest.mark.parametrize("release", RELEASES[4:], ids=str)
-def test_stored_strict_jobs_and_large_values_finish_without_repeating_steps(
+def test_stored_durable_jobs_and_large_values_finish_without_repeating_steps(
     installation, postgres_dsn, queue
 ):
     expected = {
@@ -462,7 +462,6 @@ def test_stored_values_withdrawals_and_jobs_of_the_shortcut_continue(release, in
 
     (installation.folder / "tests").symlink_to(FOLDER.parent)
     (installation.folder / "repaired").touch()
-    installation = installation.having(shortcut="on")
     assert installation.run("init").exit_code == 0
     commands = repr(asyncio.run(depot.read(postgres_dsn, Settings().topics.commands)))
     assert ("newsroom/none" in commands, unlogged in commands) == (True, release.version != "0.9.0")

@@ -7,7 +7,6 @@ import inspect
 import re
 import sys
 import textwrap
-import warnings
 from functools import cache
 from importlib import import_module
 
@@ -49,8 +48,7 @@ def describe(names):
     for path, hidden in sorted(names.items()):
         module, _, name = path.rpartition(".")
         try:
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-                found = getattr(import_module(module), name)
+            found = getattr(import_module(module), name)
         except (ImportError, AttributeError):
             continue
         surface[f"import {path}"] = _traits(found, hidden) if isinstance(found, type) else []

@@ -52,7 +52,7 @@ def main(target):
     changelog.position_change = lambda *arguments: collector.add(position_change(*arguments))
     os.chdir(os.environ["RELEASE_SOURCE"])
     options = ["-q", "-W", "ignore", "--hypothesis-seed=0", "-k", "not postgres and not kafka"]
-    if pytest.main([*options, "tests/core", *map(str, Path("tests/roles/engine").glob("test_input.py"))]):
+    if pytest.main([*options, "tests/core", "tests/roles/engine/test_input.py"]):
         raise SystemExit("the release's tests have failed")
     (target / "state.jsonl").write_text("".join(sorted(collector.lines)), encoding="utf-8")
 

@@ -1,7 +1,7 @@
 """The public surface of the release that runs this module.
 
-A surface maps each subject, such as `command tidelog jobs`, to its traits. A later release must have every
-subject and trait. Traits that start with `!` are demands on the caller: a later release must not add any.
+A surface maps each subject, such as `command tidelog jobs`, to its traits. The next release must have every
+subject and trait. Traits that start with `!` are demands on the caller: the next release must not add any.
 """
 
 import asyncio
@@ -11,17 +11,21 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 
 import asyncpg
 import typer.main
+from mcp import Client
 from tests.releases.recording import python_api
-from tests.releases.recording.embedded import EmbeddedPostgres
 from typer.testing import CliRunner
 
 import tidelog
 from tidelog.cli.commands import app as command_line
+from tidelog.metrics.definitions import DEFINITIONS
+from tidelog.monitor.app import monitor_app
+from tidelog.monitor.security.access import Access
+from tidelog.monitor.tools import mcp_server
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 SECONDS = 60
 SHOP = Path(__file__).parents[1] / "shop.py"
@@ -57,10 +61,6 @@ def settings():
 
 
 def metrics():
-    if find_spec("tidelog.metrics") is None:
-        return {}
-    from tidelog.metrics.definitions import DEFINITIONS
-
     return {f"metric {metric.name}": [f"is {metric.kind}", *metric.labels] for metric in DEFINITIONS}
 
 
@@ -85,10 +85,6 @@ def _schema_fields(schema, document, prefix, seen=()):
 
 def routes():
     """The pages, the HTTP API and the tools for assistants."""
-    if find_spec("tidelog.monitor") is None:
-        return {}
-    from tidelog.monitor.app import monitor_app
-
     app = monitor_app()
     surface = {
         f"page {route.path_format}": []
@@ -118,11 +114,6 @@ def routes():
 
 
 async def _tools(app):
-    from mcp import Client
-
-    from tidelog.monitor.security.access import Access
-    from tidelog.monitor.tools import mcp_server
-
     async with Client(mcp_server(app, Access.of("tester", "all"))) as client:
         return (await client.list_tools()).tools
 
@@ -181,9 +172,8 @@ def _until(condition):
 
 @contextmanager
 def _up():
-    options = ["--no-monitor"] if find_spec("tidelog.monitor") else []
     Path("shop.py").write_bytes(SHOP.read_bytes())
-    with subprocess.Popen([sys.executable, "-m", "tidelog", "up", "shop:app", *options]) as process:
+    with subprocess.Popen([sys.executable, "-m", "tidelog", "up", "shop:app", "--no-monitor"]) as process:
         try:
             yield
         finally:
@@ -224,8 +214,6 @@ cancel orders/child
 cancel orders/child
 requeue billing/declined
 observers redrive audit
-"""
-_QUESTIONS_SINCE_0_2_0 = """
 batch orders/batch
 workflow import:1
 rate mail 5/s
@@ -235,8 +223,6 @@ pause orders/later
 purge orders/child
 cancel --queue orders --state Scheduled --dry-run
 outbox
-"""
-_QUESTIONS_SINCE_0_3_0 = """
 signal-job orders/later approval --payload 7
 steps orders/later
 check shop:app
@@ -247,18 +233,13 @@ fair mail on
 pause-schedule orders/every-minute
 resume-schedule orders/every-minute
 erase user-42
-"""
-_QUESTIONS_SINCE_0_5_0 = """
 observers skip sink:echo orders/later
-"""
-_QUESTIONS_SINCE_0_6_0 = """
 check shop:app --replay
 """
 
 
 def documents():
     """What the commands print with `--json`."""
-    questions = _QUESTIONS
     assert CliRunner().invoke(command_line, ["init"]).exit_code == 0
     surface = {}
     with _up():
@@ -266,16 +247,8 @@ def documents():
         _run("enqueue decline --queue billing --key declined --payload {}")
         _until(lambda: any(observer["dead_letters"] for observer in _run("observers")["observers"]))
         _until(lambda: len(_run("schedules")["schedules"]) == 2)
-        if hasattr(tidelog, "Workflow"):
-            asyncio.run(_start_batch_and_workflow())
-            questions += _QUESTIONS_SINCE_0_2_0
-        if hasattr(tidelog, "Snooze"):
-            questions += _QUESTIONS_SINCE_0_3_0
-        if hasattr(tidelog, "StrictContext"):
-            questions += _QUESTIONS_SINCE_0_5_0
-        if "command tidelog sql" in commands():
-            questions += _QUESTIONS_SINCE_0_6_0
-        for line in filter(None, questions.splitlines()):
+        asyncio.run(_start_batch_and_workflow())
+        for line in filter(None, _QUESTIONS.splitlines()):
             surface.setdefault(f"json tidelog {line}", set()).update(_json_fields(_run(line)))
     return {subject: sorted(fields) for subject, fields in surface.items()}
 

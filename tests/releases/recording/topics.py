@@ -12,12 +12,12 @@ from pathlib import Path
 
 from tests.releases import depot
 from tests.releases.broker import running_broker, settings_of
-from tests.releases.recording.embedded import EmbeddedPostgres
 from tests.releases.recording.installation import check_log, dump_postgres, run, running, save, until
 
 from tidelog import App, Settings
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicSpec
+from tidelog_postgres.embedded import EmbeddedPostgres
 
 
 async def build(address):
