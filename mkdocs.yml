@@ -54,8 +54,6 @@ markdown_extensions:
   - pymdownx.highlight: { anchor_linenums: true }
   - pymdownx.superfences
 
-not_in_nav: how-to/restoring-kafka.md
-
 nav:
   - Start:
       - Tidelog: index.md

@@ -32,7 +32,6 @@ from tests.providers.waiting import wait_until
 
 DEPLOY = ROOT / "deploy"
 KAFKA = (ROOT / "docker-compose.yml",)
-RELEASED = (*KAFKA, ROOT / "docker-compose.kafka.yml")
 POSTGRES_ONLY = (*KAFKA, DEPLOY / "docker-compose.postgres.yml")
 SECONDS = 120.0
 """The limit of every wait. Up to ten processes start at once."""

@@ -8,16 +8,7 @@ import shlex
 import tomllib
 
 import pytest
-from tests.deploy.containers import (
-    DEPLOY,
-    KAFKA,
-    POSTGRES_ONLY,
-    RELEASED,
-    SECONDS,
-    Host,
-    compose,
-    from_compose,
-)
+from tests.deploy.containers import DEPLOY, KAFKA, POSTGRES_ONLY, SECONDS, Host, compose, from_compose
 from tests.packaging.tools import BUILD_FILES, ROOT, run
 from tests.providers.waiting import wait_until
 
@@ -60,9 +51,8 @@ def test_the_image_has_all_extras_except_the_embedded_server() -> None:
 
 
 @pytest.mark.usefixtures("docker_compose")
-def test_the_released_command_with_two_files_starts_the_same_on_the_same_volumes() -> None:
-    project = compose(*RELEASED)
-    assert project == compose(*KAFKA)
+def test_the_volumes_keep_their_released_names() -> None:
+    project = compose(*KAFKA)
     assert {"tidelog_kafka", "tidelog_postgres", "tidelog_access"} <= {
         volume["name"] for volume in project["volumes"].values()
     }

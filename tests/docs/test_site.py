@@ -71,7 +71,6 @@ def test_the_contract_is_cited_by_page_and_not_by_number() -> None:
 def test_the_code_points_only_to_pages_and_headings_that_exist() -> None:
     pointers = {pointer for text in sources().values() for pointer in POINTER.findall(text)}
     assert any(anchor for _, anchor in pointers)
-    pointers.add(("docs/how-to/restoring-kafka.md", ""))  # The errors of release 0.4.0 name this page.
     assert [
         f"{path}#{anchor}"
         for path, anchor in sorted(pointers)
@@ -104,8 +103,7 @@ def test_the_search_splits_words_at_punctuation() -> None:
 def test_every_guide_is_in_the_index_of_the_guides() -> None:
     folder = ROOT / "docs/how-to"
     listed = {path for path, _ in LINK.findall((folder / "index.md").read_text(encoding="utf-8"))}
-    # The second page only leads the readers of an old error message to a runbook.
-    assert {page.name for page in folder.glob("*.md")} - listed == {"index.md", "restoring-kafka.md"}
+    assert {page.name for page in folder.glob("*.md")} - listed == {"index.md"}
 
 
 @pytest.fixture(scope="module")
