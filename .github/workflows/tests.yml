@@ -24,7 +24,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
-        target: [check, test, test-system, compatible]
+        target: [check, test, test-system]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container: # `make programs` needs root on Debian
@@ -39,7 +39,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - if: startsWith(matrix.target, 'test') || matrix.target == 'compatible' || matrix.target == 'newest'
+      - if: startsWith(matrix.target, 'test') || matrix.target == 'newest'
         run: make programs
       - run: make ${{ matrix.target }} SEEDS=all
         env:

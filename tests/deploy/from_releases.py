@@ -1,4 +1,4 @@
-"""Starts the Compose files of a release with its own code, and then today's files on the same data.
+"""Runs the Compose files of a release with its own code, stops it, and starts today's files on its data.
 
 `make upgrade` runs this file. The tests leave it out, because it installs releases from the git history.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from tests.deploy.containers import KAFKA, POSTGRES_ONLY, RELEASED, SECONDS, Host, from_compose, moving
+from tests.deploy.containers import KAFKA, POSTGRES_ONLY, SECONDS, Host, from_compose, moving
 from tests.providers.waiting import wait_until
 from tests.releases.checkout import install
 from tests.releases.stored import Release
@@ -18,17 +18,16 @@ TWO_FILES = (*ONE_FILE, "docker-compose.kafka.yml")
 
 
 @pytest.mark.parametrize(
-    ("version", "old_files", "new_files", "keeps_running"),
+    ("version", "old_files", "new_files"),
     [
-        pytest.param("0.3.0", ONE_FILE, KAFKA, False, id="0.3.0-moves"),
-        pytest.param("0.3.0", ONE_FILE, KAFKA, True, id="0.3.0-moves-while-running"),
-        pytest.param("0.3.0", ONE_FILE, POSTGRES_ONLY, False, id="0.3.0-stays-in-postgres"),
-        pytest.param("0.3.0", TWO_FILES, RELEASED, True, id="0.3.0-on-kafka-while-running"),
-        pytest.param("0.1.0", ONE_FILE, KAFKA, False, id="0.1.0-on-kafka"),
+        pytest.param("0.3.0", ONE_FILE, KAFKA, id="0.3.0-moves"),
+        pytest.param("0.3.0", ONE_FILE, POSTGRES_ONLY, id="0.3.0-stays-in-postgres"),
+        pytest.param("0.3.0", TWO_FILES, KAFKA, id="0.3.0-on-kafka"),
+        pytest.param("0.1.0", ONE_FILE, KAFKA, id="0.1.0-on-kafka"),
     ],
 )
-def test_up_continues_with_the_data_of_a_release(host: Host, version, old_files, new_files, keeps_running):
-    release = install(Release(version).json("release.json")["commit"])
+def test_up_continues_with_the_data_of_a_release(host: Host, version, old_files, new_files):
+    release = install(Release(version).commit)
     own_disk = {"/app/.tidelog": "old-{replica}"}  # their engines had no volume
     old = {
         name: replace(service, programs=release / "venv/bin", volumes=own_disk | service.volumes)
@@ -56,8 +55,6 @@ def test_up_continues_with_the_data_of_a_release(host: Host, version, old_files,
     if must_move:
         assert host.start(new["init"]).end() > 0
     first = moving(new["init"]) if must_move else new["init"]
-    if keeps_running:
-        host.run(first)
     for role in roles:
         role.popen.terminate()
     for role in roles:

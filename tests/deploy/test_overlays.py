@@ -13,7 +13,6 @@ from tests.packaging.tools import ROOT
 pytestmark = pytest.mark.usefixtures("kubectl")
 
 MANUAL = (ROOT / "docs/deploying.md").read_text(encoding="utf-8")
-RUNBOOK = (ROOT / "docs/runbooks/upgrading.md").read_text(encoding="utf-8")
 BLOCKS = dict(re.findall(r'```text title="(.*)"\n((?:.*\n)*?)```', MANUAL))
 COMPONENT = "app.kubernetes.io/component"
 ORDER = [{"init"}, {"projector"}, {"engine", "monitor"}, {"worker", "observer"}]
@@ -100,17 +99,7 @@ def test_a_new_tag_can_make_a_new_job(render) -> None:
         assert names(resources, "Job") == [f"shop-tidelog-init-{tag}"]
 
 
-def test_the_commands_of_an_upgrade_apply_the_secrets_first_and_the_roles_in_order(render) -> None:
-    resources = render(SECRETS)
-    stages = [
-        [each for each in resources if (component(each) in values.split(", ")) == (operator == "in")]
-        for operator, values in re.findall(rf"apply -k \. -l '{COMPONENT} (in|notin) \((.*)\)'", RUNBOOK)
-    ]
-    assert [set(pods(stage)) for stage in stages] == ORDER[:3]
-    assert names(stages[0], "Secret") == names(resources, "Secret")
-
-
-def test_the_waves_of_argo_cd_have_the_same_order(render) -> None:
+def test_the_waves_of_argo_cd_upgrade_the_schemas_first_and_the_workers_last(render) -> None:
     waves = [[] for _ in range(6)]
     for each in render(PREFIX, SECRETS, BLOCKS["Argo CD"]):
         waves[int(each["metadata"].get("annotations", {}).get("argocd.argoproj.io/sync-wave", 0))].append(

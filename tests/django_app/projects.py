@@ -15,11 +15,11 @@ from textwrap import dedent
 import httpx
 from psycopg.conninfo import conninfo_to_dict
 from tests.cli.running import SECONDS, Process
-from tests.docs.blocks import ROOT, blocks_of
+from tests.docs.blocks import MANUAL, blocks_of
 from tests.docs.page import assert_shown
 from tests.providers.waiting import wait_until
 
-PAGE = ROOT / "docs" / "how-to" / "django.md"
+PAGE = MANUAL / "docs" / "how-to" / "django.md"
 PYTHON = os.environ.get("TIDELOG_TEST_DJANGO_PYTHON", sys.executable)
 """`make django` names one with Django 6."""
 _CHECK = """if True:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -12,8 +13,10 @@ from sybil import Document, Region
 from sybil.parsers.markdown.lexers import DirectiveInHTMLCommentLexer, RawFencedCodeBlockLexer
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
-GENERATED = {ROOT / "docs" / "reference" / name for name in GENERATED_PAGES}
+MANUAL = Path(os.environ.get("TIDELOG_TEST_MANUAL", ROOT))
+"""The folder with the README and `docs`. `make examples` names one with the pages of the last release."""
+PAGES = [MANUAL / "README.md", *sorted(MANUAL.glob("docs/**/*.md"))]
+GENERATED = {MANUAL / "docs" / "reference" / name for name in GENERATED_PAGES}
 
 _INFO = re.compile(r"(?P<info>[^\n]*)\n")
 _COMMENT = re.compile(r"^ *<!--", re.MULTILINE)
@@ -40,7 +43,7 @@ class Block:
     is_hidden: bool = False
 
     def __str__(self) -> str:
-        page = self.page.relative_to(ROOT) if self.page.is_relative_to(ROOT) else self.page
+        page = self.page.relative_to(MANUAL) if self.page.is_relative_to(MANUAL) else self.page
         return f"{page}:{self.line}"
 
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from playwright.sync_api import expect, sync_playwright
 from tests.django_app.projects import PAGE as DJANGO_PAGE
-from tests.docs.blocks import GENERATED, PAGES, ROOT, Block, blocks_of
+from tests.docs.blocks import GENERATED, MANUAL, PAGES, ROOT, Block, blocks_of
 from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
@@ -22,10 +22,10 @@ from tidelog import App
 ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md", "topics.md"}]
 """Pages that need a Kafka broker."""
 
-AGENTS = ROOT / "docs" / "how-to" / "agents.md"
-PRODUCTION = ROOT / "docs" / "production.md"
-README = ROOT / "README.md"
-TUTORIAL = ROOT / "docs" / "quick-start.md"
+AGENTS = MANUAL / "docs" / "how-to" / "agents.md"
+PRODUCTION = MANUAL / "docs" / "production.md"
+README = MANUAL / "README.md"
+TUTORIAL = MANUAL / "docs" / "quick-start.md"
 WITH_OWN_TEST = {*ON_KAFKA, *GENERATED, DJANGO_PAGE, AGENTS, PRODUCTION, README, TUTORIAL}
 """Pages that `test_page` leaves out. `tests/django_app` follows the page about Django, and
 `test_production_page.py` the one about production."""
@@ -34,7 +34,7 @@ WITH_CODE = [page for page in PAGES if page not in WITH_OWN_TEST and blocks_of(p
 
 
 def name(page: Path) -> str:
-    return str(page.relative_to(ROOT))
+    return str(page.relative_to(MANUAL))
 
 
 def marks_of(page: Path) -> list[pytest.MarkDecorator]:
@@ -70,7 +70,7 @@ def test_the_readme_on_kafka(
 ) -> None:
     """The README sends its reader to the page about Kafka, and then shows a script for that installation."""
     *blocks, on_kafka = blocks_of(README)
-    linked = blocks_of(ROOT / "docs" / "kafka.md")
+    linked = blocks_of(MANUAL / "docs" / "kafka.md")
     shop = next(block for block in linked if block.title == "shop.py")
     up = next(block for block in linked if starts_role(block))
     assert [block.source for block in blocks if block.title == "shop.py"] == [shop.source]

@@ -1,7 +1,9 @@
-"""Records a release for the tests of this folder: `make release VERSION=0.3.0 COMMIT=…`.
+"""Records a release for the tests of this folder: `make release VERSION=0.12.0 COMMIT=…`.
 
 The modules of `recording` run with the release's own code and dependencies. Files that exist are kept,
 because what a release has promised never changes. The installation on Kafka needs Java.
+
+Only the newest release keeps its surface, and the list of removals from that surface begins empty.
 """
 
 from __future__ import annotations
@@ -15,11 +17,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.releases.checkout import ROOT, install
-from tests.releases.stored import FOLDER, migrations
+from tests.releases.stored import FOLDER, LAST_RELEASE, REMOVALS, Release, migrations
 
-_RECORDINGS = {"installation": "installation.json", "state_entries": "state.jsonl", "surface": "surface.json"}
+_RECORDINGS = {
+    "installation": "installation.json",
+    "state_entries": "state.jsonl",
+    "surface": "surface.json",
+    "topics": "kafka.json.gz",
+}
 """Each module of `recording`, and the last file that it writes."""
-_RECORDINGS_SINCE_0_5_0 = {"topics": "kafka.json.gz"}
 
 
 def _record(module: str, release: Path, target: Path) -> None:
@@ -40,19 +46,24 @@ def main() -> None:
     if not commit:
         parser.error(f"the git history has no commit {arguments.commit!r}")
     if not re.fullmatch(r"\d+\.\d+\.\d+", arguments.version):
-        parser.error(f"the version must look like 0.3.0, not {arguments.version!r}")
+        parser.error(f"the version must look like 0.12.0, not {arguments.version!r}")
+    if Release(arguments.version).is_before(LAST_RELEASE.version):
+        parser.error(f"the version must not be before {LAST_RELEASE}, which is recorded already")
     target = FOLDER / arguments.version
     description = target / "release.json"
     if description.exists() and (known := json.loads(description.read_bytes())["commit"]) != commit:
         parser.error(f"{arguments.version} is the commit {known}, not {commit}")
     release = install(commit)
     target.mkdir(exist_ok=True)
-    has_topics = tuple(map(int, arguments.version.split("."))) >= (0, 5, 0)
-    for module, file in (_RECORDINGS | (_RECORDINGS_SINCE_0_5_0 if has_topics else {})).items():
+    for module, file in _RECORDINGS.items():
         if not (target / file).exists():
             _record(module, release, target)
     checksums = migrations(release / "source")
     description.write_text(json.dumps({"commit": commit, "migrations": checksums}, indent=1) + "\n")
+    if arguments.version != LAST_RELEASE.version:
+        (FOLDER / LAST_RELEASE.version / "surface.json").unlink()
+        comment, _, _ = REMOVALS.read_text(encoding="utf-8").partition("\n\n")
+        REMOVALS.write_text(f"{comment.rstrip()}\n", encoding="utf-8")
     print(f"Recorded {arguments.version} in {target.relative_to(ROOT)}. Run `.ci/run`, and commit it.")  # noqa: T201
 
 

@@ -44,6 +44,10 @@ class Release:
     def __str__(self) -> str:
         return self.version
 
+    @property
+    def commit(self) -> str:
+        return self.json("release.json")["commit"]
+
     def is_before(self, version: str) -> bool:
         return _numbers(self.version) < _numbers(version)
 
@@ -123,3 +127,7 @@ RELEASES = [
     Release(version)
     for version in sorted((file.parent.name for file in FOLDER.glob("*/release.json")), key=_numbers)
 ]
+LAST_RELEASE = RELEASES[-1]
+"""The direct predecessor of this tree."""
+REMOVALS = FOLDER / "removals.txt"
+"""What this tree has deliberately removed from the surface of the last release. `make release` empties it."""

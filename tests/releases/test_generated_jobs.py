@@ -1,4 +1,4 @@
-"""A release leaves generated strict jobs half done, and this tree finishes them from its state entries.
+"""A release leaves generated durable jobs half done, and this tree finishes them from its state entries.
 
 As a program, this file runs with the code of the release, and writes those jobs to a file.
 """
@@ -81,8 +81,7 @@ def resumed(seed, stored):
 
 @pytest.fixture(params=RELEASES[4:], ids=str)
 def half_done(request, tmp_path):
-    commit = request.param.json("release.json")["commit"]
-    extract(commit, source := tmp_path / "source", without=("tests", "docs"))
+    extract(request.param.commit, source := tmp_path / "source", without=("tests", "docs"))
     path = os.pathsep.join(map(str, [source / "services", source / "events", source / "projections", ROOT]))
     command = [sys.executable, "-P", "-c", PROGRAM, __file__, file := tmp_path / "jobs.json"]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True)

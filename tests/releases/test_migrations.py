@@ -11,7 +11,7 @@ import pytest
 from tests.cli.running import Installation
 from tests.postgres.test_attachments import upgrade
 from tests.projections.tables import Tables
-from tests.releases.stored import RELEASES, Release
+from tests.releases.stored import LAST_RELEASE, RELEASES, Release
 
 from tidelog.log.postgres.session import read_schema
 from tidelog_postgres.errors import SchemaTooNew
@@ -20,10 +20,9 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.versions import PROJECTION
 
 LOG = read_schema()
-LAST = RELEASES[-1]
 each_schema = pytest.mark.parametrize("schema", [LOG, PROJECTION], ids=lambda schema: schema.name)
 
-CHECK_OF_0_10_0 = (
+REQUIRED_VERSION = (
     "SELECT max(greatest(version, (to_jsonb(v) ->> 'extended_to')::integer)) FROM {}.schema_version v"
 )
 # Postgres counts a scan for each index that it builds, and for each constraint that it validates.
@@ -93,12 +92,12 @@ async def test_that_check_finds_each_kind_of_long_work(postgres_dsn):
 
 @each_schema
 async def test_the_last_release_may_start_after_an_upgrade(schema, postgres_dsn, tmp_path):
-    await LAST.restore(postgres_dsn, tmp_path)
+    await LAST_RELEASE.restore(postgres_dsn, tmp_path)
     await upgrade(postgres_dsn)
     async with Tables.of(postgres_dsn) as tables:
-        required = await tables.connection.fetchval(CHECK_OF_0_10_0.format(schema.name))
+        required = await tables.connection.fetchval(REQUIRED_VERSION.format(schema.name))
         assert await find_version(tables.connection, schema) == (schema.version, required)
-    version = version_in(LAST, schema)
+    version = version_in(LAST_RELEASE, schema)
     assert required <= version, f"Begin each new migration with the line {compatible_with(version)}"
 
 
@@ -106,7 +105,9 @@ async def test_the_last_release_may_start_after_an_upgrade(schema, postgres_dsn,
 async def test_new_migrations_may_run_again(schema, postgres_dsn):
     """A rebuild of the last release may replace `schema_version`, and leave a table that it does not know."""
     await upgrade(postgres_dsn)
-    new = [script for number, script in schema.migrations.items() if number > version_in(LAST, schema)]
+    new = [
+        script for number, script in schema.migrations.items() if number > version_in(LAST_RELEASE, schema)
+    ]
     again = followed_by(schema, *new)
     async with Tables.of(postgres_dsn) as tables:
         await ensure_schema(tables.connection, again)

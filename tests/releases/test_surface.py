@@ -1,8 +1,9 @@
-"""Whatever a release has offered to programs is still there, and so are its migrations."""
+"""What the last release has offered to programs is still there, and so are the migrations of all releases."""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from hashlib import sha256
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.releases.checkout import ROOT
 from tests.releases.recording.surface import take
-from tests.releases.stored import FOLDER, RELEASES, migrations
+from tests.releases.stored import FOLDER, LAST_RELEASE, RELEASES, REMOVALS, migrations
 
 EDITED_IN_0_2_0 = (
     "001_tables",
@@ -26,8 +27,6 @@ WITHOUT_FUNCTIONS = json.loads((FOLDER / "without_functions.json").read_bytes())
 checksums of what was left, or None if nothing was. They never change either."""
 BUILT_CONCURRENTLY = "projections/tidelog_projections/schema/043_debounces.sql"
 """0.11.0 added the word CONCURRENTLY to this migration of 0.10.0. It leaves the same index."""
-INTERNAL = {"0.1.0: import tidelog.JobRecord has lost begin", "0.1.0: call tidelog.JobRecord.begin is gone"}
-"""The engine's own method, which the reference of 0.1.0 showed by mistake."""
 
 
 def breaks(released, surface):
@@ -40,21 +39,30 @@ def breaks(released, surface):
         yield from (f"{subject} now needs {trait[1:]}" for trait in sorted(demanded) if trait.startswith("!"))
 
 
-def test_the_surface_of_every_release_is_part_of_this_one(postgres_dsn, tmp_path, monkeypatch):
+def covers(line, found):
+    """`fnmatch` would give a meaning to the brackets in the names of lists."""
+    return re.fullmatch(".*".join(map(re.escape, line.split("*"))), found)
+
+
+def test_only_the_listed_parts_of_the_last_surface_are_gone(postgres_dsn, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("TIDELOG_POSTGRES", postgres_dsn)
-    released = {release: release.json("surface.json") for release in RELEASES}
-    subjects = {subject for surface in released.values() for subject in surface}
-    names = {subject.removeprefix("import "): set() for subject in subjects if subject.startswith("import ")}
+    released = LAST_RELEASE.json("surface.json")
+    names = {subject.removeprefix("import "): set() for subject in released if subject.startswith("import ")}
 
     try:
         surface = take(names, postgres_dsn)
     finally:
         sys.modules.pop("shop", None)  # `tidelog check` has imported it, and other tests have their own
 
-    found = {f"{release}: {line}" for release in RELEASES for line in breaks(released[release], surface)}
-    assert found == INTERNAL, "\n".join(sorted(found - INTERNAL))
+    lines = REMOVALS.read_text(encoding="utf-8").splitlines()
+    listed = [line for line in lines if line and not line.startswith("#")]
+    found = sorted(breaks(released, surface))
+    unlisted = "\n".join(each for each in found if not any(covers(line, each) for line in listed))
+    outdated = "\n".join(line for line in listed if not any(covers(line, each) for each in found))
+    assert not unlisted, f"Restore these, or list them in {REMOVALS.name} and in the changelog:\n{unlisted}"
+    assert not outdated, f"Delete these lines from {REMOVALS.name}, because they are not true:\n{outdated}"
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)

@@ -1,6 +1,6 @@
-"""An application of any release that keeps enqueueing jobs until SIGTERM. It ends at its first error.
+"""An application of either release that keeps enqueueing jobs until SIGTERM. It ends at its first error.
 
-    python -m tests.releases.traffic NAME [--enqueue-only]
+    python -m tests.releases.traffic NAME
 
 After each round it appends the ids of the round's jobs to `NAME.txt`.
 """
@@ -17,7 +17,7 @@ SECONDS = 120
 PAUSE_SECONDS = 0.3
 
 
-async def main(name, *, reads):
+async def main(name):
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with app.client() as client:
@@ -27,10 +27,9 @@ async def main(name, *, reads):
             child = await client.enqueue(quote.job(parent=parent), key=key, parents=[parent], timeout=SECONDS)
             long = await client.enqueue(nap.job(seconds=1.5), key=f"{key}-nap", timeout=SECONDS)
             strict = await client.enqueue(book.job(), key=key, timeout=SECONDS)
-            if reads:
-                assert (await client.wait(child, SECONDS)).output_value == f"> {key}"
-                assert (await client.get(parent, timeout=SECONDS)).state == "Succeeded"
-            if reads and number == 0:
+            assert (await client.wait(child, SECONDS)).output_value == f"> {key}"
+            assert (await client.get(parent, timeout=SECONDS)).state == "Succeeded"
+            if number == 0:
                 await client.why(long)
             note(f"{name}.txt", f"{parent} {child} {long} {strict}")
             if stop.is_set():
@@ -39,4 +38,4 @@ async def main(name, *, reads):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1], reads="--enqueue-only" not in sys.argv))
+    asyncio.run(main(sys.argv[1]))
