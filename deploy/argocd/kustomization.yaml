@@ -1,4 +1,4 @@
-# Lets Argo CD upgrade the roles in the order of docs/runbooks/upgrading.md. Secrets and all else stay in wave 0.
+# Lets Argo CD upgrade the schemas first, and then one kind of role at a time. Secrets and all else stay in wave 0.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
