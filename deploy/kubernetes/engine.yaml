@@ -42,8 +42,6 @@ spec:
             limits: { memory: 2Gi }
           env:
             - { name: TIDELOG_STORE, value: /var/lib/tidelog/store }
-            # A rollout stops the next engine only when this one could take over from it.
-            - { name: TIDELOG_READY_NEEDS_COPIES, value: "on" }
           volumeMounts:
             - { name: store, mountPath: /var/lib/tidelog }
   volumeClaimTemplates:

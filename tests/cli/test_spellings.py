@@ -1,6 +1,7 @@
 """Options as people type them, and `--env-file`."""
 
 import json
+import re
 import socket
 from datetime import UTC, datetime, timedelta
 from urllib.request import urlopen
@@ -106,6 +107,23 @@ def test_up_reads_an_env_file_and_serves_the_dashboard_on_the_given_port(install
             assert page.status == 200
         up.stop()
     assert "--env-file" not in "".join(up.said), "no warning about a file that was read"
+
+
+def test_the_settings_that_the_production_page_of_0_11_0_advised_still_start(installation):
+    (installation.folder / "tidelog.toml").write_text(
+        f'postgres = "{installation.variables["TIDELOG_POSTGRES"]}"\n'
+        "monitor_anonymous = false\n"
+        "monitor_stable_errors = true\n"
+        "large_values_within_timeout = true\n"
+        "small_transactions = true\n"
+    )
+    with installation.start("up", "shop:app", "--port", "0") as up:
+        up.expect("Dashboard:")
+        installation.enqueue("greet", "greetings/ann", {"name": "Ann"})
+        assert installation.ended("greetings/ann")["output"] == "hello Ann"
+        up.stop()
+    ignored = re.findall(r"The key '(\w+)' of tidelog.toml is not a setting", "".join(up.said))
+    assert set(ignored) == {"monitor_stable_errors", "large_values_within_timeout"}
 
 
 def test_a_tilde_that_the_shell_has_left_is_expanded(tmp_path):

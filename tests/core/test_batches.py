@@ -28,7 +28,7 @@ def run(script: Script, at: float, queue: str, **follow_ups: list[WireObject]) -
         assert script.do(at, report("w", row)).reply["results"] == ["Applied"]
 
 
-def test_members_are_kept_until_their_batch_ends_for_the_first_time() -> None:
+def test_the_purge_of_a_member_waits_until_its_batch_ends_for_the_first_time() -> None:
     script = Script()
     script.do_all(0, [enqueue("q/b", batch=True, retry={"max_attempts": 1})])
     script.do_all(0, [enqueue(f"q/{name}", member_of="q/b") for name in "acd"])
@@ -38,7 +38,7 @@ def test_members_are_kept_until_their_batch_ends_for_the_first_time() -> None:
     script.do(2 * DAY, close("q/b"))
     assert script.do(2 * DAY, claim("q", "w")).granted == ["q/b"]
     assert script.do(2 * DAY, report("w", dead("q/b"))).steps == ["dead_lettered q/b"]
-    assert script.wait(2 * DAY + 1).steps == ["purged q/a", "purged q/c", "purged q/d"]
+    assert script.wait(2 * DAY + 1).steps == ["purged q/d"], "the others stay as long as the batch"
     script.do(2 * DAY + 2, requeue("q/b"))
     run(script, 2 * DAY + 3, "q")
     assert script.record("q/b")["state"] == "Succeeded"

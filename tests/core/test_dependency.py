@@ -74,6 +74,7 @@ def test_a_requeued_dependent_keeps_its_parent_again_if_that_still_exists() -> N
     work(script, 0, success("q/p"))
     work(script, 0, dead("q/a"), dead("q/b"))
     script.do(1, requeue("q/a"))
+    script.do(1, {"type": "purge", "job_id": "q/p"})  # or the failures would keep it anyway
     assert script.wait(2 * DAY).steps == []
     assert work(script, 2 * DAY, success("q/a")) == ["succeeded q/a"]
     script.do(2 * DAY + 1, enqueue("q/p"))

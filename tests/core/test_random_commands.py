@@ -43,7 +43,6 @@ RETENTION = Retention(
     dead_lettered=Micros(60 * SECOND),
     quarantined=Micros(0),
     remember=Micros(40 * SECOND),
-    repair_setting=True,
 )
 
 MEMORY = Path("/dev/shm")  # noqa: S108  `TemporaryDirectory` chooses a safe name in it

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections import Counter, deque
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import chain
 
 from hypothesis import HealthCheck, settings
@@ -58,21 +57,20 @@ OUTCOMES: st.SearchStrategy[dict[str, Json]] = st.sampled_from(
 class Node(StoredPartition):
     """A partition, the commands that were sent to it, and a checker of its log."""
 
-    def __init__(self, partition: int, maybe_needed: set[JobId], repairs: RepairChecker | None) -> None:
-        retention = replace(RETENTION, repair_setting=repairs is not None)
-        super().__init__(partition, PARTITIONS, retention)
-        self.log = LogChecker(retention, self.state.partition, PARTITIONS, maybe_needed, repairs=repairs)
+    def __init__(self, partition: int, maybe_needed: set[JobId], repairs: RepairChecker) -> None:
+        super().__init__(partition, PARTITIONS, RETENTION)
+        self.log = LogChecker(RETENTION, self.state.partition, PARTITIONS, maybe_needed, repairs=repairs)
         self.commands: list[dict[str, Json]] = []
         self.decided = 0
 
 
 class PartitionsMachine(RuleBasedStateMachine):
-    @initialize(keeps_for_repair=st.sampled_from([True, True, False]))
-    def begin(self, keeps_for_repair: bool) -> None:
+    @initialize()
+    def begin(self) -> None:
         assert sorted(partition_of(queue, PARTITIONS) for queue in QUEUES) == [0, 1, 2]
         self.now = Instant(0)
         self.maybe_needed: set[JobId] = set()
-        repairs = RepairChecker(RETENTION) if keeps_for_repair else None
+        repairs = RepairChecker(RETENTION)
         self.nodes = [Node(partition, self.maybe_needed, repairs) for partition in range(PARTITIONS)]
         self.channels: dict[tuple[int, int], deque[bytes]] = {
             (source, target): deque() for source in range(PARTITIONS) for target in range(PARTITIONS)

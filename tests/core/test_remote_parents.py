@@ -202,6 +202,7 @@ def test_a_parent_is_kept_until_its_dependent_has_ended_also_after_a_requeue() -
     partitions.deliver_all()
     partitions.do(CHILD, playing.requeue(CHILD))
     partitions.deliver_all()
+    partitions.do(PARENT, {"type": "purge", "job_id": PARENT})  # or the failure would keep it anyway
     partitions.wait(2 * DAY)
     partitions.restart()
     assert (partitions.state(PARENT), partitions.state(CHILD)) == (JobState.CANCELLED, JobState.SCHEDULED)

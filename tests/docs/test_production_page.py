@@ -48,9 +48,6 @@ def test_the_configuration_runs_a_job(
         job = client.wait(client.enqueue(send_invoice.job(42)), timeout=60)
         assert (job.state, job.output_value) == ("Succeeded", "sent invoice 42")
         assert job.retry.max_expiries == 3
-        assert app.settings.small_transactions
-        assert app.settings.large_values_within_timeout
-        assert app.settings.monitor_stable_errors
         wait_until(lambda: status_for_a_visitor(free_port))
         assert status_for_a_visitor(free_port) == 401
 

@@ -84,9 +84,7 @@ class Monitor:
 def monitor(site: Site) -> Iterator[Monitor]:
     """A monitor in its own process, which users of this machine may view."""
     token = site.token("limits", "all")
-    with site.installation.having(monitor_anonymous="on", monitor_stable_errors="on").start(
-        "monitor", "--port", "0"
-    ) as process:
+    with site.installation.having(monitor_anonymous="on").start("monitor", "--port", "0") as process:
         line = process.expect("Dashboard: ")
         monitor = Monitor(process.popen.pid, int(re.search(r":(\d+)/sign-in", line)[1]), token)
         for address in ("/", "/api/v1/problems", "/api/v1/openapi.json"):  # they load modules

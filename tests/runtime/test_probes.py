@@ -158,6 +158,21 @@ def test_idle_and_slow_connections_are_ended_and_do_not_keep_probes_out(embedded
         assert "Traceback" not in "".join(engine.process.said)
 
 
+@pytest.mark.parametrize("log", ["postgres", "kafka"])
+@pytest.mark.parametrize(
+    ("arguments", "setting"),
+    [(["engine"], {}), (["engine"], {"standby_copies": "off"}), (["up", "shop:app", "--no-monitor"], {})],
+    ids=["engine", "without copies", "up"],
+)
+def test_a_lone_engine_waits_for_no_copies(installation, request, log, arguments, setting) -> None:
+    if log == "kafka":
+        address = f"kafka://{request.getfixturevalue('kafka').address}"
+        installation = installation.having(log=address, prefix=f"test-{uuid4().hex}", partitions="2")
+        assert installation.run("init").exit_code == 0
+    with ExitStack() as stack:
+        start(stack, installation.having(**setting), *arguments).wait_for("/readyz", 200)
+
+
 def test_a_standby_engine_is_ready(embedded: Installation, postgres_dsn: str) -> None:
     installation = embedded.having(log=postgres_dsn, postgres=postgres_dsn, partitions="1")
     assert installation.run("init").exit_code == 0
@@ -181,11 +196,9 @@ Replica.update = update
 """
 
 
-@pytest.mark.parametrize(("setting", "status"), [("off", 200), ("on", 503)])
-def test_a_rollout_may_wait_for_the_copies_of_a_standby(embedded, postgres_dsn, setting, status) -> None:
-    installation = embedded.having(
-        log=postgres_dsn, postgres=postgres_dsn, partitions="1", ready_needs_copies=setting
-    )
+@pytest.mark.parametrize(("setting", "status"), [({}, 503), ({"ready_needs_copies": "off"}, 200)], ids=str)
+def test_a_rollout_waits_for_the_copies_of_a_standby(embedded, postgres_dsn, setting, status) -> None:
+    installation = embedded.having(log=postgres_dsn, postgres=postgres_dsn, partitions="1", **setting)
     assert installation.run("init").exit_code == 0
     with ExitStack() as stack:
         start(stack, installation, "engine").process.expect("Serving partition 0")

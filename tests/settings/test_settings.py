@@ -246,13 +246,21 @@ def test_kafka_settings_without_effect_are_logged(
     ]
 
 
-@pytest.mark.parametrize(("value", "is_on"), [("on", True), ("off", False)])
-def test_the_shortcut_is_still_accepted_and_says_that_it_has_no_effect(
-    value: str, is_on: bool, set_variables: SetVariables, caplog: pytest.LogCaptureFixture
-) -> None:
-    set_variables(SHORTCUT=value)
-    assert Settings().shortcut is is_on
-    assert ["has no effect" in record.message for record in caplog.records] == [True] * is_on
+@pytest.mark.parametrize("name", ["shortcut", "keep_for_repair", "monitor_stable_errors"])
+def test_a_deleted_setting_is_reported_like_any_unknown_name(name, set_variables, caplog) -> None:
+    defaults = Settings()
+    assert Settings(**{name: False}) == defaults
+    set_variables(**{name.upper(): "off"})
+    assert Settings() == defaults
+    argument, variable = caplog.messages
+    assert f"{name!r} of Settings is not a setting of Tidelog and is ignored" in argument
+    assert f"TIDELOG_{name.upper()} is not a setting of Tidelog and is ignored" in variable
+
+
+@pytest.mark.parametrize(("on", "off"), [("on", "off"), ("True", "FALSE"), ("1", "0"), ("yes", "no")])
+def test_a_switch_has_the_usual_spellings(on, off, set_variables) -> None:
+    set_variables(ARCHIVE=on, STANDBY_COPIES=off)
+    assert (Settings().archive, Settings().standby_copies) == (True, False)
 
 
 @pytest.mark.parametrize(

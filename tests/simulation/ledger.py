@@ -165,7 +165,7 @@ class Ledger:
             margin=inf,
             lateness=inf,  # a suspension may last a week
         )
-        repairs = RepairChecker(retention, skew + lag) if retention.keeps_for_repair else None
+        repairs = RepairChecker(retention, skew + lag)
         self.folds = [
             PartitionFold(
                 LogChecker(retention, n, partitions, repairs=repairs, has_late_timers=has_late_timers)

@@ -71,7 +71,6 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     copy_interval: float = 0.0
     retention: float = 24 * HOUR
     remember: float = 90 * 24 * HOUR
-    keeps_for_repair: bool = False
     lease: float = 60.0
     session: float = 10.0
     checkpoint: float = 60.0
@@ -204,8 +203,7 @@ def _setup(rng):
         max_read=rng.choice([3, 1_000, 1_000]),
         shares_disk=rng.random() < 0.3,
         retention=rng.choice([1.0, 8.0, 24 * HOUR]),
-        remember=(remember := rng.choice([HOUR, 90 * 24 * HOUR])),
-        keeps_for_repair=remember > HOUR,
+        remember=rng.choice([HOUR, 90 * 24 * HOUR]),
         lease=rng.choice([8.0, 24.0, 24.0]),
         session=rng.choice([0.5, 0.5, 3.0, 10.0]),
         checkpoint=rng.choice([0.5, 5.0, 60.0]),

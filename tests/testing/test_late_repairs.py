@@ -21,8 +21,7 @@ QUEUES = ("a", "b", "f")
 """Each is in another one of three partitions."""
 HOUR = 3_600
 ENDLESS = Settings(
-    **{f"retention_{state}": "9999d" for state in ("succeeded", "cancelled", "dead_lettered", "quarantined")},
-    keep_for_repair=False,
+    **{f"retention_{state}": "9999d" for state in ("succeeded", "cancelled", "dead_lettered", "quarantined")}
 )
 
 app = App()

@@ -307,36 +307,28 @@ async def test_an_endless_chain_does_not_pile_up(h, other, has_failed):
     assert kept(h) == {"night-38", "night-39"}
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_on"),
-    [
-        ({}, True),
-        ({"keep_for_repair": "off"}, False),
-        ({"remember": "1h"}, False),
-        ({"remember": "1h", "keep_for_repair": "on"}, True),
-        ({"remember": "14d"}, True),
-        ({"retention_dead_lettered": "180d"}, True),
-    ],
-    ids=str,
-)
-async def test_a_setting_or_a_short_memory_of_keys_turns_the_rule_off(other, settings, is_on):
+@pytest.mark.parametrize("settings", [{}, {"remember": "1h"}, {"retention_dead_lettered": "180d"}], ids=str)
+async def test_the_rule_holds_however_long_keys_are_remembered(other, settings):
     async with harness(retention=Settings(**settings)) as h:
         await start_diamond(h, other)
         async with h.batch(work.job(), key="batch") as batch:
             await batch.enqueue(work.job(), key="member")
         broken.add("a/batch")
         await h.advance(DAY)
-        assert kept(h) == (DIAMOND | {"batch", "member"} if is_on else {"failure", "batch"})
+        assert kept(h) == DIAMOND | {"batch", "member"}
 
 
-async def test_a_weekly_batch_with_a_short_memory_uses_its_keys_again_after_a_failure():
+async def test_a_weekly_batch_that_has_failed_keeps_the_keys_of_its_members_until_they_are_purged():
     weekly = App(Settings(remember="1h"))
     weekly.job("nothing")(lambda: None)
     async with Harness(weekly) as h:
         async with h.batch("not-deployed") as batch:
             await batch.enqueue("nothing", {}, key="monday")
         await h.advance(7 * DAY)
-        assert [job.state for job in h.jobs()] == ["Quarantined"]
+        assert [job.state for job in h.jobs()] == ["Quarantined", "Succeeded"]
+        with pytest.raises(Duplicate):
+            await h.enqueue("nothing", {}, key="monday", on_duplicate="raise")
+        await h.purge("default/monday")
         await h.enqueue("nothing", {}, key="monday", on_duplicate="raise")
 
 

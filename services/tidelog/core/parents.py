@@ -87,7 +87,6 @@ def _may_hold(decision: Deciding, job: AnyJob) -> bool:
     return (
         job.wire_name == JOIN_WIRE_NAME
         and job.state is SUCCEEDED
-        and decision.state.retention.keeps_for_repair
         and job.job_id in decision.state.retained.references
     )
 

@@ -68,13 +68,17 @@ class Problem(TidelogError):
     @property
     def title(self) -> str:
         """The name of the status."""
-        return HTTPStatus(self.status).phrase
+        return _TITLES.get(self.status, HTTPStatus(self.status).phrase)
 
-    def response(self, *, stable: bool = False) -> Response:
-        """The problem document. Unless it is `stable`, its names are those of this Python."""
-        title = _TITLES.get(self.status, self.title) if stable else self.title
-        kind = self.members.get("result", title.replace(" ", ""))
-        document = {"type": f"{_TYPE}{kind}", "title": title, "status": self.status, "detail": self.detail}
+    def response(self) -> Response:
+        """The problem document."""
+        kind = self.members.get("result", self.title.replace(" ", ""))
+        document = {
+            "type": f"{_TYPE}{kind}",
+            "title": self.title,
+            "status": self.status,
+            "detail": self.detail,
+        }
         return Response(encode(document | self.members), self.status, self.headers, MEDIA_TYPE)
 
 

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from tidelog_events.errors import TidelogError
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails
 
 
 class SettingsError(TidelogError):
@@ -18,6 +22,8 @@ def settings_error(wrong: Iterable[str]) -> SettingsError:
     return SettingsError(f"Invalid settings. {'; '.join(wrong)}. Correct them and start again.")
 
 
-def reason_in(message: str) -> str:
-    """Return a message of pydantic in the wording of our own messages."""
-    return message.removeprefix("Value error, ").replace("Input should be", "must be", 1)
+def reason_in(detail: ErrorDetails) -> str:
+    """Return an error of pydantic in the wording of our own messages."""
+    if detail["type"] in {"bool_parsing", "bool_type"}:
+        return "must be on or off"
+    return detail["msg"].removeprefix("Value error, ").replace("Input should be", "must be", 1)

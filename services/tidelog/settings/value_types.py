@@ -24,7 +24,6 @@ from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_postgres.errors import InvalidAddress
 
 _MAX_PARTITIONS: Final = 10_000
-_SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
 _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
@@ -73,14 +72,6 @@ def read_log_retention(value: object) -> float:
         if (seconds := _read_duration(value)) >= _MIN_LOG_RETENTION:
             return seconds
     raise ValueError("must be forever, or a duration of at least 1h, such as 90d")
-
-
-def _read_switch(value: object) -> object:
-    if isinstance(value, str) and value.strip().lower() in _SWITCH:
-        return _SWITCH[value.strip().lower()]
-    if isinstance(value, bool):
-        return value
-    raise ValueError("must be on or off")
 
 
 def _read_path(value: str) -> str:
@@ -248,7 +239,6 @@ Outboxes = Annotated[
 ]
 Names = Annotated[Converted[tuple[str, ...]], NoDecode, BeforeValidator(_read_names)]
 PartitionCount = Annotated[int, BeforeValidator(_reject_bool), Field(ge=1, le=_MAX_PARTITIONS)]
-Switch = Annotated[bool, BeforeValidator(_read_switch)]
 Duration = Annotated[Converted[float], BeforeValidator(_read_duration)]
 AbsolutePath = Annotated[
     Converted[str],

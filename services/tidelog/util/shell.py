@@ -1,10 +1,8 @@
-"""The rules of a shell: commands that users can paste, and `~` in a path."""
+"""Commands that users can paste into a shell."""
 
 from __future__ import annotations
 
-import os
 import shlex
-from pathlib import Path
 
 
 def suggest(command: str, *arguments: object, **options: object) -> str:
@@ -50,11 +48,3 @@ def _quote(text: str) -> str:
     )
     # A command substitution drops the line breaks at its end.
     return f"\"$(printf '{octal}')\"" + "$'\\n'" * (len(text) - len(body))
-
-
-def expand_home(path: str | Path) -> Path:
-    """Expand a leading `~`, unless the path exists as it is written.
-
-    Releases up to 0.6.0 took the tilde literally, so an installation may have its data in a folder named `~`.
-    """
-    return Path(path if os.path.lexists(path) else os.path.expanduser(path))

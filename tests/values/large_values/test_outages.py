@@ -41,30 +41,7 @@ async def test_only_the_error_of_a_download_names_the_job(site):
     assert await site.client.result(job_id, timeout=BOUND) == BIG
 
 
-async def test_a_slow_download_may_outlast_the_timeout_of_a_read(site):
-    """The timeout is for the job and for Postgres, as in 0.5.0."""
-    client, get = site.client, PostgresValues.get
-    ended = (await client.wait(await client.enqueue("render", key="a"), BOUND)).job_id
-    waiting = (await client.get(await client.enqueue("render", {"text": BIG}, delay=3_600))).job_id
-
-    async def get_slowly(*arguments):
-        await asyncio.sleep(5)
-        return await get(*arguments)
-
-    with patch.object(PostgresValues, "get", get_slowly):
-        reads = [read(ended, timeout=2) for read in (client.result, client.wait, client.get, client.steps)]
-        output, waited, got, [step], called, late = await asyncio.gather(
-            *reads,
-            client.call("render", key="a", timeout=2),
-            client.wait(waiting, 0.1),
-            return_exceptions=True,
-        )
-    assert output == waited.output_value == got.output_value == step.value == called == BIG
-    assert late.record.payload_value == {"text": BIG}
-
-
-@pytest.mark.parametrize("site", [{"large_values_within_timeout": "on"}], indirect=True)
-async def test_a_setting_lets_the_timeout_of_a_read_cover_its_downloads(site):
+async def test_the_timeout_of_a_read_covers_its_downloads(site):
     client = site.client
     ended = (await client.wait(await client.enqueue("render", key="a"), BOUND)).job_id
     waiting = (await client.get(await client.enqueue("render", {"text": BIG}, delay=3_600))).job_id

@@ -21,8 +21,6 @@ from tidelog_events.workflow_record import JOIN_WIRE_NAME
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
 """Archived jobs are purged in groups, so a purge may be late by one thousandth of the retention time."""
-_LONG_MEMORY: Final = 90 * _DAY
-"""The default of `TIDELOG_REMEMBER`, which is never a sign that keys are used again."""
 _QUESTIONS: Final = 14
 """How often a job asks a keeper that has no end yet, within the retention time of a dead letter."""
 _JOIN_LEVELS: Final = 3
@@ -35,7 +33,6 @@ class Retention:
 
     Attributes:
         remember: how long its id stays taken after that.
-        repair_setting: what an operator has chosen for `keeps_for_repair`, if anything.
     """
 
     succeeded: Micros = Micros(_DAY)
@@ -43,17 +40,6 @@ class Retention:
     dead_lettered: Micros = Micros(14 * _DAY)
     quarantined: Micros = Micros(14 * _DAY)
     remember: Micros = Micros(0)
-    repair_setting: bool | None = None
-
-    @property
-    def keeps_for_repair(self) -> bool:
-        """Whether failures, batches and joins keep the jobs that they need (docs/adr/0021).
-
-        A kept job keeps its key taken, which would break a program that uses its keys again soon.
-        """
-        if self.repair_setting is not None:
-            return self.repair_setting
-        return self.remember >= self.dead_lettered or self.remember >= _LONG_MEMORY
 
     def of(self, state: JobState) -> Micros:
         """The retention time of a terminal state."""
@@ -146,7 +132,7 @@ class RetainedJobs:
         found: list[AnyJob] = []
         for _ in range(_JOIN_LEVELS):
             joins = [parent for parent in parents if parent.wire_name == JOIN_WIRE_NAME]
-            if not joins or not self._retention.keeps_for_repair:
+            if not joins:
                 break
             parents = [parent for join in joins for parent in self._jobs.local_parents(join)]
             found += parents
@@ -179,11 +165,11 @@ class RetainedJobs:
     def keeping_batch(self, job: Job) -> Job | None:
         """The batch that keeps a member past its retention time, or None.
 
-        A batch keeps its members as long as it exists. Against a purge by hand, and without
-        `keeps_for_repair`, it keeps them only while it waits for them and during its first run after that.
+        A batch keeps its members as long as it exists. Against a purge by hand, it keeps them only while it
+        waits for them and during its first run after that.
         """
         batch = self._jobs.batch_of(job)
-        if batch is None or (self._retention.keeps_for_repair and not job.purge_requested):
+        if batch is None or not job.purge_requested:
             return batch
         has_ended = batch.state.is_terminal or batch.last_end >= batch.revived_at
         return None if has_ended else batch
@@ -196,7 +182,7 @@ class RetainedJobs:
 
     def failure_of(self, job: AnyJob) -> Keeper | None:
         """A job itself if it has failed, or the failure because of which it was cancelled. Otherwise None."""
-        if job.state is SUCCEEDED or not job.state.is_terminal or not self._retention.keeps_for_repair:
+        if job.state is SUCCEEDED or not job.state.is_terminal:
             return None
         job = self._jobs.peek(job)
         if job.state is JobState.CANCELLED:
@@ -217,15 +203,13 @@ class RetainedJobs:
         """
         if job.kept_for is None and job.failure is None:
             return None
-        if job.purge_requested or not self._retention.keeps_for_repair:
+        if job.purge_requested:
             return None
         keepers = filter(None, (job.kept_for, job.failure if job.is_revivable else None))
         return max(keepers, key=self._retention.end_of, default=None)
 
     def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
         """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed."""
-        if not self._retention.keeps_for_repair:
-            return False
         end_of = self._retention.end_of
         if job.kept_for is not None and end_of(job.kept_for) >= end_of(keeper):
             return False

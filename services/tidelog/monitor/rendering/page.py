@@ -444,7 +444,7 @@ def error_response(request: Request, problem: Problem) -> Response:
     """An error as a problem document, or as a page for browsers."""
     is_for_people = "text/html" in request.headers.get("accept", "") and "tidelog.visit" in request.scope
     if not is_for_people or path_of(request).startswith(API):
-        return problem.response(stable=request.app.state.connections.settings.monitor_stable_errors)
+        return problem.response()
     page = Page(request)
     if _UPDATES in request.query_params:
         # The browser asks again, perhaps for days: a tab stays open when its session has expired.
