@@ -110,7 +110,7 @@ queries: $(READY) ## Measure the dashboard's queries at 1,000,000 jobs; ARGS="--
 simulate: $(READY) ## Simulate installations with faults for a minute, on all cores; ARGS="--seeds N --from SEED"
 	@$(BIN)/python -m tests.simulation $(ARGS)
 
-mutants: $(READY) ## Count the planted defects that the tests find; ARGS="--subjects strict topics --seed N --count 40"
+mutants: $(READY) ## Count the planted defects that the tests find; ARGS="--subjects durable topics --seed N --count 40"
 	@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .cache/mutants/tools --no-deps \
 		mutmut==3.10.0 libcst==1.10.0 coverage==7.18.0
 	@PYTHONPATH="$(CURDIR)/.cache/mutants/tools" PYTHONHASHSEED=0 $(BIN)/python -m tests.mutants $(ARGS)

@@ -426,18 +426,21 @@ def test_a_strict_handler_whose_steps_have_changed_needs_a_higher_version(check,
     assert [causes(first), causes(appended), causes(inserted, 3), causes(removed, 3)] == [""] * 4
     assert "the new step `reserve` comes before a recorded one. Raise the `version`" in causes(inserted)
     assert "no longer has a recorded step" in causes(removed)
-    assert "of version 2 has recorded steps, and this one has version 1" in causes(first, 1)
+    assert "of version 2 has recorded steps, and this one has 1." in causes(first, 1)
     assert "still meets its recorded steps: strict (1)" in check(release_of(delegating)).notes
     assert running.run("cancel", "--queue", "checked-strict").exit_code == 0
 
 
-def test_edition_2_finds_the_lenient_jobs_that_have_not_begun(running, check, settings, tmp_path) -> None:
-    async def nap(ctx: JobContext):
+def test_a_handler_that_waits_with_a_job_context_stops_its_jobs(running, check, settings, tmp_path) -> None:
+    old, new = App(settings), App(settings)
+
+    @old.job("nap", queue="checked-naps")
+    async def nap(ctx: StrictContext):
         await ctx.sleep("nap", LATER)
 
-    old, new = App(settings), App(settings, edition=2)
-    for app in old, new:
-        app.job("nap", queue="checked-naps")(nap)
+    @new.job("nap", queue="checked-naps")
+    async def stepless_nap(ctx: JobContext):
+        await ctx.sleep("nap", LATER)
 
     async def leave_waiting():
         stop = StopRequest()
@@ -456,5 +459,6 @@ def test_edition_2_finds_the_lenient_jobs_that_have_not_begun(running, check, se
     asyncio.run(leave_waiting())
     assert not check(old, "--save", tmp_path / "shapes.json").findings
     for result in check(new), check(new, "--against", tmp_path / "shapes.json"):
-        assert [(each["waiting"], each["outcome"]) for each in result.findings] == [(1, "dead-lettered")]
+        outcomes = sorted((each["outcome"], each["waiting"]) for each in result.findings)
+        assert outcomes == [("dead-lettered", 1), ("quarantined", 1)]
     assert running.run("cancel", "--queue", "checked-naps").exit_code == 0

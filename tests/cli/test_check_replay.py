@@ -97,8 +97,6 @@ app = App(
     thread_hooks=[nullcontext],
     middleware=[audit] * ("static" not in RELEASE),
     encryption=Encryption(Keys({"k": bytes(range(32))}, current="k")),
-    stop_on_doubt="doubt" in RELEASE,
-    edition=2 if "edition" in RELEASE else 1,
 )
 
 
@@ -116,13 +114,13 @@ def is_added(ctx):
 async def pack(order: Order) -> None: ...
 
 
-if "edition" in RELEASE:
+if "stepless" in RELEASE:
 
-    @app.job("lenient", queue="replayed")
-    async def lenient(ctx: JobContext) -> None:
+    @app.job("stepless", queue="replayed")
+    async def stepless(ctx: JobContext) -> None:
         await ctx.step("only", do)
 
-    app.schedule("replayed/daily", "0 0 * * *", lenient.job())
+    app.schedule("replayed/daily", "0 0 * * *", stepless.job())
 
 
 @job
@@ -184,7 +182,7 @@ async def withdrawn(ctx: StrictContext, who: str) -> None:
 
 @job
 async def only_waits(ctx: StrictContext, who: str) -> None:
-    if is_added(ctx):
+    if is_added(ctx) or "pause" in RELEASE:
         await ctx.sleep("timer", 60)
     await ctx.wait_for("approval", timeout=HOUR)
 
@@ -417,26 +415,24 @@ def test_changes_under_the_same_version_stop_jobs_although_their_source_looks_sa
     assert "raises KeyError before it has reached `rest`" in result.found["raises"]["cause"]
 
 
-def test_a_higher_version_gets_warnings(check) -> None:
+def test_a_higher_version_must_reach_the_recorded_steps_too(check) -> None:
     result = check("changed version", "--replay")
-    new_steps = dict.fromkeys(("plain", "racing", "only_waits"), "new-step")
-    assert result.outcomes == new_steps | {
-        "removed": "unmet",
+    stopped = dict.fromkeys(("plain", "racing", "removed", "withdrawn", "returns_early"), "dead-lettered")
+    assert result.outcomes == stopped | {
+        "only_waits": "new-step",
         "skips_wait": "unmet",
-        "withdrawn": "dead-lettered",
-        "returns_early": "unmet",
         "retyped": "quarantined",
     }
-    assert "`first` before it has reached `mail-{…}`" in result.found["plain"]["cause"]
-    assert "`check-address` before it has reached `charge`" in result.found["racing"]["cause"]
+    assert "`first` without having met the step `mail-{…}`" in result.found["plain"]["cause"]
+    assert "`check-address` without having met the step `charge`" in result.found["racing"]["cause"]
     assert "`removed_steps`" in result.found["removed"]["cause"]
     assert "`ctx.first_version`" in result.found["racing"]["cause"]
     assert "raises without --lifespan: raises (1), stateful (1)" in result.notes
     assert result.effects == []
 
 
-def test_the_remedies_work_and_stop_on_doubt_makes_an_unmet_record_a_stop(check) -> None:
-    result = check("changed version guarded doubt", "--replay")
+def test_the_remedies_work(check) -> None:
+    result = check("changed version guarded", "--replay")
     assert result.outcomes == {
         "returns_early": "dead-lettered",
         "retyped": "quarantined",
@@ -445,12 +441,12 @@ def test_the_remedies_work_and_stop_on_doubt_makes_an_unmet_record_a_stop(check)
     assert "`ctx.first_version`, which the tables lack: only_waits (1)" in result.notes
 
 
-def test_edition_2_has_findings_for_a_new_step_in_the_past_and_for_a_job_context(check) -> None:
-    result = check("added timer version edition", "--replay")
-    stopped = dict.fromkeys(("plain", "racing", "removed", "lenient"), "dead-lettered")
+def test_a_new_step_in_the_past_and_a_step_on_a_job_context_are_findings(check) -> None:
+    result = check("added timer version stepless", "--replay")
+    stopped = dict.fromkeys(("plain", "racing", "removed", "stepless"), "dead-lettered")
     assert result.outcomes == stopped | {"only_waits": "new-step"}
     assert "begins `first` without having met the step `mail-{…}`" in result.found["plain"]["cause"]
-    assert "`StrictContext`" in result.found["lenient"]["cause"]
+    assert "`StrictContext`" in result.found["stepless"]["cause"]
     assert "Dead letters, which a requeue would give to this code: payout (2)." in result.notes
 
 
@@ -460,11 +456,11 @@ def test_removed_steps_count_without_a_replay(check) -> None:
 
 
 def test_warnings_alone_exit_with_0(check) -> None:
-    done = check("added version", "--replay", as_json=False)
+    done = check("pause version", "--replay", as_json=False)
     assert done.exit_code == 0
-    assert "Warning: plain in replayed: 1 waiting job would run a new step" in done.stdout
+    assert "Warning: only_waits in replayed: 1 waiting job would run a new step" in done.stdout
     assert "may be dead-lettered later" in done.stdout
-    assert "Example: replayed/plain" in done.stdout
+    assert "Example: replayed/only_waits" in done.stdout
 
 
 def test_handlers_that_spin_exit_or_send_are_not_checked_and_the_others_are(check, shop) -> None:

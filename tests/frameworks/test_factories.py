@@ -33,7 +33,7 @@ async def watch(transition) -> None:
 
 
 def test_a_flask_factory_declares_everything_twice_and_each_runs_once():
-    app, succeeded = App(edition=2), []
+    app, succeeded = App(), []
 
     def note(transition):
         succeeded.append(transition.job_id)
@@ -67,7 +67,6 @@ JOB_OPTIONS = {
     "timeout": 5,
     "source": Source("orders"),
     "sink": Sink("receipts"),
-    "record_failures": False,
     "version": 2,
     "removed_steps": ["audit"],
     "emits": str,

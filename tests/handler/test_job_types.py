@@ -37,7 +37,7 @@ def annotated() -> list[JobRequest[str]]:
     jobs = [greet.job()]
     return jobs
 
-async def calls(ctx: JobContext, typed: JobRequest[str], bare: JobRequest) -> None:
+async def calls(ctx: StrictContext, typed: JobRequest[str], bare: JobRequest) -> None:
     job = count.job()
     assert_type(await ctx.call("a", job), int)
     assert_type(await ctx.call("b", greet.job()), str)
@@ -45,6 +45,18 @@ async def calls(ctx: JobContext, typed: JobRequest[str], bare: JobRequest) -> No
     assert_type(await ctx.call("d", bare), Any)
     assert_type(ctx.call_blocking("e", count.job()), int)
     assert_type(ctx.call_blocking("f", greet.job()), str)
+
+async def no_steps(ctx: JobContext) -> list[object]:
+    return [
+        ctx.step,  # type: ignore[attr-defined]
+        ctx.step_blocking,  # type: ignore[attr-defined]
+        ctx.sleep,  # type: ignore[attr-defined]
+        ctx.sleep_blocking,  # type: ignore[attr-defined]
+        ctx.wait_for,  # type: ignore[attr-defined]
+        ctx.wait_for_blocking,  # type: ignore[attr-defined]
+        ctx.call,  # type: ignore[attr-defined]
+        ctx.call_blocking,  # type: ignore[attr-defined]
+    ]
 
 async def results(client: Client, harness: Harness) -> None:
     assert_type(await client.call(count.job()), int)
@@ -136,7 +148,7 @@ USES = """
     raise NotImplementedError
 
 async def use_{name}(
-    client: Client, sync: SyncClient, h: Harness, sync_h: SyncHarness, ctx: JobContext, strict: StrictContext
+    client: Client, sync: SyncClient, h: Harness, sync_h: SyncHarness, strict: StrictContext
 ) -> None:
     assert_type(await client.call({name}.job(1)), {result})
     assert_type(sync.call({name}.job(1), timeout=1), {result})
@@ -146,8 +158,7 @@ async def use_{name}(
     assert_type(sync.result("q/a", {name}), {result})
     assert_type(await h.result("q/a", {name}), {result})
     assert_type(sync_h.result("q/a", {name}), {result})
-    assert_type(await ctx.call("a", {name}.job(1)), {result})
-    assert_type(ctx.call_blocking("b", {name}.job(1)), {result})
+    assert_type(await strict.call("a", {name}.job(1)), {result})
     assert_type(await strict.call("c", {name}.job(order=1)), {result})
     assert_type(strict.call_blocking("d", {name}.job(1)), {result})
     both = await strict.gather(strict.call("e", {name}.job(1)), strict.call("f", pack.job(1)))

@@ -29,7 +29,7 @@ SUBJECTS = {
     "engine": Subject(("services/tidelog/roles/engine/**/*.py",)),
     "worker": Subject(("services/tidelog/roles/worker/**/*.py",)),
     "client": Subject(("services/tidelog/client/**/*.py",)),
-    "strict": Subject(
+    "durable": Subject(
         ("services/tidelog/handler/durable/*.py",),
         ("tests/handler/durable", "tests/testing/test_retry_on.py"),
     ),

@@ -16,17 +16,13 @@ from tidelog import (
     Retry,
     SignalTimeout,
     Snooze,
-    Step,
     StepFailed,
     StrictContext,
 )
 from tidelog.encryption import Encryption, Keys
 
 IS_NEW = "TESTS_DEPLOYED" in os.environ
-app = App(
-    edition=2 if "TESTS_EDITION_2" in os.environ else 1,
-    encryption=Encryption(Keys({"one": bytes(range(32))})) if "TESTS_ENCRYPTED" in os.environ else None,
-)
+app = App(encryption=Encryption(Keys({"one": bytes(range(32))})) if "TESTS_ENCRYPTED" in os.environ else None)
 
 
 def is_fixed(ctx) -> bool:
@@ -225,25 +221,17 @@ async def locks(ctx: StrictContext, other: str) -> None:
 
 
 @app.job("falls-back")
-async def falls_back(ctx: JobContext) -> None:
+async def falls_back(ctx: StrictContext) -> None:
     try:
         await ctx.call("card", "breaks", queue=ctx.queue, key="child")
-    except GiveUp:
+    except CallFailed:
         await ctx.step("invoice", effect, ctx, "invoice")
 
 
 if IS_NEW:
     app.job("new")(lambda: None)
 
-    @app.job("converted")
-    async def converted(ctx: StrictContext) -> None:
-        await ctx.step(Step("card"), check, ctx)
-        await ctx.sleep("nap", 0)
-else:
 
-    @app.job("converted")
-    async def converted(ctx: JobContext) -> None:
-        try:
-            await ctx.step("card", check, ctx)
-        except ConnectionError:
-            await ctx.sleep("nap", 3_600)
+@app.job("converted")
+async def converted(ctx: StrictContext) -> None:
+    await ctx.step("card", effect, ctx, "card")

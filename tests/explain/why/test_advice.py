@@ -29,7 +29,9 @@ from typer.testing import CliRunner
 
 import tidelog.explain.why
 from tidelog import App, Settings, Signal
+from tidelog.client.building.checking import check_command
 from tidelog.encryption import Encryption, Keys
+from tidelog_events.commands import Claim, RecordStep, Report
 
 PLACEHOLDERS = {"JSON": "true", "N": "9", "N/min": "900/min", "MODULE:APP": "shop:app"}
 ROLES = ("worker", "engine", "projector")
@@ -165,16 +167,18 @@ def unguarded(q):
     q.deploy()
     q.enqueue("grows")
     q.until_waiting()
-    q.deploy("DEPLOYED", "EDITION_2")
+    q.deploy("DEPLOYED")
     q.run("reschedule Q/job")
 
 
 def converted(q):
+    """In 0.11.0, the handler had a `JobContext`, and it has cancelled its step with asyncio."""
+    lease = {"job_id": q.enqueue("converted"), "attempt": 1}
+    failure = {"name": "failed#1:card", "value": {"step": "card", "cancelled": {"timeout": None}}}
+    q.client.execute(check_command(Claim, worker_id="old", queue=q.name))
+    q.client.execute(check_command(RecordStep, worker_id="old", **lease, **failure))
+    q.client.execute(check_command(Report, worker_id="old", outcomes=[{"outcome": "Returned", **lease}]))
     q.deploy()
-    q.enqueue("converted")
-    q.until_waiting()
-    q.deploy("DEPLOYED")
-    q.run("reschedule Q/job")
 
 
 def wrong_signal_between_tries(q):
@@ -493,12 +497,17 @@ CASES = {
         unguarded,
         "To go forward",
         [TRACEBACK, REQUEUE, "-cancel Q/job"],
-        fix=lambda q: q.deploy("DEPLOYED", "EDITION_2", "GUARDED"),
+        fix=lambda q: q.deploy("DEPLOYED", "GUARDED"),
         effects="charge pay",
         has_worker=False,
     ),
     "converted": Case(
-        converted, "cannot raise again", [f"-{REQUEUE}", f"{REQUEUE} --retry-failed"], has_worker=False
+        converted,
+        "Let a worker of release 0.11.0 finish the job",
+        [REQUEUE],
+        ends={"job": "Quarantined"},
+        effects="",
+        has_worker=False,
     ),
 }
 

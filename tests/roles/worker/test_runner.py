@@ -425,7 +425,7 @@ async def test_a_defect_while_a_handler_waits_fails_the_attempt(
         await ctx.gather(ctx.sleep("short", 60), ctx.sleep("long", 90))
 
     jobs.declare(nap)
-    monkeypatch.setattr("tidelog.handler.durable.strict.scheduler.BranchScheduler._suspension", defect)
+    monkeypatch.setattr("tidelog.handler.durable.scheduler.BranchScheduler._suspension", defect)
     assert isinstance(await jobs.run("nap"), Failure)
     assert "RuntimeError: a defect" in caplog.text
 

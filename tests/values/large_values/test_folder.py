@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import multiprocessing
-import pickle
 import shutil
 from unittest.mock import Mock, patch
 
@@ -17,9 +16,9 @@ from tidelog.monitor.connections import Connections
 from tidelog.values.stores import FileValues
 
 
-def enqueue(folder, **options):
+def enqueue(folder):
     """Enqueue a large payload in an outbox, and return how many statements that took."""
-    echo = App(Settings(large_values=str(folder)), **options).job("echo")(lambda text: text)
+    echo = App(Settings(large_values=str(folder))).job("echo")(lambda text: text)
     outbox.enqueue(connection := Mock(["execute"]), echo.job("x" * 100_000))
     return connection.execute.call_count
 
@@ -30,36 +29,22 @@ def test_a_writer_refuses_a_volume_that_is_not_mounted(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_writer_warns_of_an_empty_folder_once_and_uses_it(tmp_path, caplog):
-    assert [enqueue(tmp_path), enqueue(tmp_path)] == [1, 1]
-    [warning] = caplog.messages
-    assert "volume is mounted" in warning
-
-
-def test_the_outbox_of_edition_2_refuses_an_empty_mount_point_until_init(tmp_path):
+def test_the_outbox_refuses_an_empty_mount_point_until_init(tmp_path):
     with pytest.raises(StoreUnavailable, match="volume is mounted"):
-        enqueue(tmp_path, edition=2)
+        enqueue(tmp_path)
     assert not list(tmp_path.iterdir())
     asyncio.run(FileValues(str(tmp_path), "tidelog").create())
-    assert enqueue(tmp_path, edition=2) == 1
+    assert enqueue(tmp_path) == 1
 
 
-async def test_applications_that_share_settings_keep_their_editions(tmp_path):
-    shared = Settings(large_values=str(tmp_path))
-    async with open_codec(None, App(shared, edition=2).settings) as codec:
+async def test_a_client_and_the_monitor_refuse_an_empty_mount_point(tmp_path):
+    settings = Settings(large_values=str(tmp_path))
+    async with open_codec(None, settings) as codec:
         with pytest.raises(StoreUnavailable, match="volume is mounted"):
             await codec.large.put(b"1")
     with pytest.raises(StoreUnavailable, match="volume is mounted"):
-        await Connections(shared, application=App(edition=2)).codec.large.put(b"1")
-    async with open_codec(None, App(shared).settings) as codec:
-        await codec.large.put(b"1")
-
-
-def test_settings_that_were_pickled_before_editions_have_edition_1():
-    old = Settings()
-    del old.__pydantic_private__["_edition"]
-    loaded = pickle.loads(pickle.dumps(old))  # noqa: S301
-    assert App(loaded, edition=2).settings != loaded == Settings()
+        await Connections(settings).codec.large.put(b"1")
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_writer_notices_that_its_volume_has_gone(tmp_path):
@@ -79,6 +64,7 @@ def test_a_store_of_release_0_5_0_needs_no_init(tmp_path, folder):
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_failed_write_leaves_no_file(tmp_path, code):
+    asyncio.run(FileValues(str(tmp_path), "tidelog").create())
     assert enqueue(tmp_path) == 1
     before = set(tmp_path.rglob("*"))
     with patch("os.fsync", side_effect=OSError(code, "The disk failed")), pytest.raises(StoreUnavailable):

@@ -359,15 +359,14 @@ def test_init_creates_the_folder_and_does_not_fail_on_a_host_without_the_store(o
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("edition", [1, 2])
-def test_up_leaves_an_empty_mount_point_to_init_in_edition_2(postgres_dsn, tmp_path, edition):
-    source = f"from tidelog import App\napp = App(edition={edition})\napp.job('a')(lambda: None)"
+def test_up_leaves_an_empty_mount_point_to_init(postgres_dsn, tmp_path):
+    source = "from tidelog import App\napp = App()\napp.job('a')(lambda: None)"
     (tmp_path / "small.py").write_text(source)
     cli = running.Installation(tmp_path).having(
         log=postgres_dsn, postgres=postgres_dsn, large_values=f"{tmp_path}/mount"
     )
     folder = tmp_path / "mount/tidelog"
-    for creates in True, edition == 1:
+    for creates in True, False:
         shutil.rmtree(folder, ignore_errors=True)
         with cli.start("up", "small:app", "--no-monitor") as up:
             up.expect("Tidelog is up")
@@ -396,6 +395,7 @@ assert len(os.listdir("/dev/fd")) < before + 30
 
 
 def test_the_threads_that_store_values_leave_no_open_files_under_gevent(tmp_path):
+    (tmp_path / "tidelog/large-values").mkdir(parents=True)
     variables = {"TIDELOG_LARGE_VALUES": str(tmp_path)}
     subprocess.run([sys.executable, "-c", UNDER_GEVENT], cwd=tmp_path, env=variables, check=True)
 
@@ -423,6 +423,7 @@ outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000})
 
 def test_under_gevent_the_exit_waits_for_the_thread_that_has_stored_a_value(tmp_path):
     """Python may crash if it finalizes meanwhile."""
+    (tmp_path / "tidelog/large-values").mkdir(parents=True)
     command, variables = [sys.executable, "-c", EXIT_UNDER_GEVENT], {"TIDELOG_LARGE_VALUES": str(tmp_path)}
     assert subprocess.check_output(command, cwd=tmp_path, env=variables) == b"1\n"
 

@@ -1,0 +1,70 @@
+"""A Django project has the safe rules, with or without the `"EDITION": 2` of the manual of 0.11.0."""
+
+import pytest
+from tests.django_app.projects import Project
+
+SETTINGS = """
+INSTALLED_APPS = ["orders", "tidelog.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}
+"""
+TASKS = """
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+from tidelog import JobContext
+from tidelog.django import app
+
+@task
+def echo(text):
+    return text
+
+@app.job("stepless")
+def stepless(ctx: JobContext, text=""):
+    ctx.step_blocking("a", str)
+"""
+SCRIPT = """
+import django, logging
+django.setup()
+logging.disable()
+from unittest.mock import Mock
+from orders.tasks import echo, stepless
+from tidelog import StoreUnavailable, outbox
+from tidelog.django import harness
+
+with harness() as h:
+    echo.enqueue("a")
+    [task] = h.jobs()
+    print(task.retry.max_attempts, task.retry.max_expiries or 0, h.wait(h.enqueue(stepless.job())).state)
+try:
+    outbox.enqueue(Mock(["execute"]), stepless.job("x" * 100_000))
+except StoreUnavailable:
+    print("refused")
+"""
+
+
+def project_with(folder, **settings):
+    project = Project(folder, variables={"DJANGO_SETTINGS_MODULE": "settings"})
+    (mount := folder / "mount").mkdir()
+    project.write("settings.py", f"{SETTINGS}TIDELOG = {settings | {'LARGE_VALUES': str(mount)}}")
+    project.write("orders/__init__.py", "")
+    project.write("orders/tasks.py", TASKS)
+    project.write("script.py", SCRIPT)
+    return project
+
+
+@pytest.mark.parametrize("settings", [{}, {"EDITION": 2}], ids=["plain", "edition 2"])
+def test_tasks_handlers_and_the_outbox_have_the_safe_rules(tmp_path, settings):
+    printed = project_with(tmp_path, **settings).run("python script.py")
+    assert printed.split() == ["1", "3", "DeadLettered", "refused"]
+
+
+@pytest.mark.parametrize(
+    "edition", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (3, "2", True))]
+)
+def test_another_edition_fails_the_system_check(tmp_path, edition):
+    printed = project_with(tmp_path, EDITION=edition).refuses("python -m django check")
+    assert f'TIDELOG["EDITION"] is {edition!r}, but' in printed
+    assert "Remove it, and follow the steps for 0.12.0" in printed
+    assert "Traceback" not in printed
