@@ -3,7 +3,7 @@
 # or the system's build of that version if the first one was built without optimizations.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs prepare kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
+.PHONY: help venv lock check lowest django newest examples test test-system test-long test-all programs prepare kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -46,8 +46,8 @@ django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PY
 newest: $(READY) ## Run all of make test, and the tutorial, on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
 	@scripts/check-newest $(VENV) .cache/newest $(ARGS)
 
-compatible: $(READY) ## Run the tests of earlier releases against this tree; ARGS="--release 0.3.0 -k steps"
-	@$(BIN)/python -m tests.releases.own_tests $(ARGS)
+examples: $(READY) ## Run the examples of the last release's README, tutorial and guides against this tree; ARGS="-k retries"
+	@$(BIN)/python -m tests.releases.examples $(ARGS)
 
 # Three processes keep two cores busy while tests wait.
 PROCESSES := 3
@@ -68,7 +68,7 @@ test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, 
 	@$(PYTEST) -n $(PROCESSES) -m long $(ARGS)
 
 test-all: ## Run all that CI runs, and also test-long, lowest and newest
-	@$(MAKE) SEEDS=all -j1 check test test-system compatible test-long lowest newest
+	@$(MAKE) SEEDS=all -j1 check test test-system test-long lowest newest
 
 programs: $(READY) ## Install the missing programs of the tests, with apt as root and with micromamba; ARGS="java mvn"
 	@$(BIN)/python -m tests.providers $(ARGS)
@@ -133,7 +133,7 @@ fuzz: $(READY) ## Send generated requests to the HTTP API for half an hour
 image: $(READY) ## Build both images and run a job through them; needs a Docker engine, or root on Debian
 	@$(BIN)/python -m pytest tests/deploy/images.py --timeout 2400 $(ARGS)
 
-upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs, and with Compose; ARGS="--release 0.2.0 --log kafka"
+upgrade: $(READY) ## Go forward, back and forward with the last release while jobs run, and open old Compose volumes; ARGS="--log kafka"
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
 	@$(if $(ARGS),true,$(BIN)/python -m pytest tests/deploy/from_releases.py)
 
