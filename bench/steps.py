@@ -60,8 +60,8 @@ async def _call(installation: Installation, load: Load) -> Values:
         watch = await installation.watch()
         for _ in range(min(load.jobs, _MAX_CALLS)):
             for queue, figures in CALLS.items():
-                for job, figure in zip((caller, waiter), figures, strict=False):
-                    await installation.client.enqueue(job.job(queue))
+                for job, figure in zip((caller.job(queue), waiter.job(queue)), figures, strict=False):
+                    await installation.client.enqueue(job)
                     *_, last = await watch.succeeded(2 if queue == QUEUE else 1, installation.engine, worker)
                     times[figure].append(last.output)
     values: dict[Figure, float] = {}
