@@ -27,6 +27,8 @@ from tests.handler.durable.shop import JOB
 
 from tidelog import NotRequeueable
 
+SKIPPED = re.compile(r"(?:begins|at) '(?P<new>\w+)'.*? met the (?:recorded )?step '(?P<skipped>\w+)'")
+
 
 def blocks_of(block):
     yield block
@@ -84,12 +86,11 @@ async def declare_what_a_new_path_skips(world, known):
     A retry may lead to a step that the job has never had. No worker can tell that from a renamed step.
     """
     removed = []
-    while stop := re.search(
-        r"begins '(\w+)'.*only the retry.*add '(\w+)'", world.h.job(JOB).terminal_cause or ""
-    ):
-        assert stop[1] not in known
-        assert stop[2] not in removed
-        removed.append(stop[2])
+    while stop := SKIPPED.search(cause := world.h.job(JOB).terminal_cause or ""):
+        assert removed or "only the retry has led to that step" in cause, cause
+        assert stop["new"] not in known, cause
+        assert stop["skipped"] not in removed, cause
+        removed.append(stop["skipped"])
         world.deploy(world.program, removed_steps=removed)
         await world.h.requeue(JOB)
         await world.h.advance(LONGEST_RUN)
@@ -115,8 +116,8 @@ async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option,
                 world.is_repaired, world.effects = True, []
                 if is_deployed:
                     world.deploy(program)
-                known = work_in(await world.h.steps(JOB))
-                step = rng.choice(sorted(known))
+                known = {name.rpartition(":")[2] for name in world.records()}
+                step = rng.choice(sorted(work_in(await world.h.steps(JOB))))
                 options = {} if option == "plain" else {option: step if option == "from_step" else True}
                 try:
                     await world.h.requeue(JOB, **options)
