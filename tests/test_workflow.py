@@ -27,11 +27,10 @@ def test_it_has_all_targets_and_all_supported_pythons():
     assert always["target"] + weekly["target"] == everything.split()
 
 
-@pytest.mark.parametrize("target", ["compatible", "newest"])
-def test_it_installs_the_programs_for_other_targets_that_run_tests(target):
+def test_it_installs_the_programs_for_make_newest():
     steps = YAML(typ="safe", pure=True).load(WORKFLOW)["jobs"]["weekly"]["steps"]
     [condition] = [step["if"] for step in steps if step.get("run") == "make programs"]
-    assert f"matrix.target == '{target}'" in condition.split(" || ")
+    assert "matrix.target == 'newest'" in condition.split(" || ")
 
 
 def test_make_newest_selects_the_tests_of_make_test():

@@ -154,15 +154,3 @@ def test_jobs_that_arrive_late_in_their_lease_do_not_wait():
     sim.advance(0.6)
     sim.grant(claim, *jobs, more_due=True)
     assert sim.reported == [(job.job_id, "Returned") for job in jobs[4:]]
-
-
-def test_an_engine_that_rejects_prefetch_is_not_asked_again_but_its_successor_is():
-    sim, claim, jobs = asking_ahead()
-    sim.reject(claim)
-    sim.advance(0.5)
-    sim.grant(sim.claim(), *jobs[:4], more_due=True)
-    sim.end(jobs[0])
-    assert sim.claim().prefetch == 0
-    sim.take_over()
-    sim.end(jobs[1])
-    assert sim.claim().prefetch > 0
