@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
 import pytest
 from tests.cli.running import Installation
 from tests.docs.blocks import ROOT, blocks_of
@@ -130,3 +131,19 @@ def test_a_refused_password_names_its_source(provider: Provider, monkeypatch: py
     assert "Remove that password" in refusal(provider.site.having(log=with_password, postgres=with_password))
     monkeypatch.setenv("PGPASSWORD", "old")
     assert "PGPASSWORD is set" in refusal(provider.site)
+
+
+@pytest.mark.parametrize("password", ["k7:Qx", "k7\\Qx", "k7\\\\:Q\\"])
+def test_one_password_file_serves_tidelog_and_libpq(provider: Provider, password: str) -> None:
+    provider.server.sql(f"ALTER ROLE shop PASSWORD '{password}'")
+    provider.answer_with(f"printf '%s\\n' '{password}'")
+    provider.renew()
+    psycopg.connect(provider.dsn).close()
+    assert provider.site.run("init").exit_code == 0
+
+
+def test_a_token_that_was_written_without_escapes_still_connects(provider: Provider) -> None:
+    provider.rotate(SIGNED_URL)
+    provider.passfile.write_text(f"# for Tidelog\n*:*:other:shop:wrong\n*:*:*:shop:{SIGNED_URL}\n")
+    provider.passfile.chmod(0o600)
+    assert provider.site.run("init").exit_code == 0
