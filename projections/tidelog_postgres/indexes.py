@@ -41,6 +41,8 @@ _BEGIN_SECONDS: Final = 1.0
 _POLL_SECONDS: Final = 1.0
 _FIRST_RETRY_SECONDS: Final = 5.0
 _LAST_RETRY_SECONDS: Final = 3_600.0
+_BLOCKED_POLLS: Final = 5
+"""A build that has waited for other sessions in so many polls in a row may wait for hours."""
 _BUILD_SECONDS: Final = 24 * 3_600.0
 
 _IS_VALID: Final = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)"
@@ -75,14 +77,20 @@ class _OtherBegins(ProjectionError):
     """Another process holds `_INDEX_LOCK`."""
 
 
+class _Blocked(Exception):
+    """The build only waits for other sessions."""
+
+
 async def unbuilt_indexes(connection: Connection, schema: Schema) -> dict[LateIndex, IndexState]:
     """The late indexes of a schema that queries cannot use yet."""
     states = {index: await _state(connection, index) for index in schema.late_indexes}
     return {index: state for index, state in states.items() if state is not IndexState.VALID}
 
 
-async def build_indexes(postgres: Postgres, schema: Schema, say: Say) -> None:
+async def build_indexes(postgres: Postgres, schema: Schema, say: Say, *, is_patient: bool = False) -> None:
     """Return when all late indexes of a schema are valid. `say` gets each change of the progress.
+
+    Unless `is_patient`, it also returns when a build only waits for other sessions, such as a long report.
 
     Raises:
         IndexNotBuilt: Postgres has refused or interrupted a build.
@@ -90,7 +98,14 @@ async def build_indexes(postgres: Postgres, schema: Schema, say: Say) -> None:
     """
     for index in await postgres.run(lambda connection: unbuilt_indexes(connection, schema)):
         say(f"Building the index {index} beside running jobs.")
-        await _Build(postgres, index, say).run()
+        try:
+            await _Build(postgres, index, say, is_patient=is_patient).run()
+        except _Blocked:
+            say(
+                f"Postgres finishes the index {index} when that wait ends, and the projectors build any "
+                "further one. Jobs run meanwhile."
+            )
+            return
         say(f"The index {index} is built.")
 
 
@@ -99,7 +114,7 @@ async def build_indexes_patiently(postgres: Postgres, schema: Schema) -> None:
     delay = ExponentialDelay(_FIRST_RETRY_SECONDS, _LAST_RETRY_SECONDS)
     while True:
         try:
-            return await build_indexes(postgres, schema, _logger.info)
+            return await build_indexes(postgres, schema, _logger.info, is_patient=True)
         except IndexNotBuilt as error:
             _logger.warning("%s This process tries again in %g s.", error, delay.seconds)
         except ProjectionError as error:  # the projector itself reports an outage
@@ -110,11 +125,13 @@ async def build_indexes_patiently(postgres: Postgres, schema: Schema) -> None:
 class _Build:
     """Takes one index from its state to VALID."""
 
-    def __init__(self, postgres: Postgres, index: LateIndex, say: Say) -> None:
+    def __init__(self, postgres: Postgres, index: LateIndex, say: Say, *, is_patient: bool) -> None:
         self._postgres = postgres
         self._index = index
         self._say = say
         self._said: str | None = None
+        self._is_patient = is_patient
+        self._blocked_polls = 0
 
     async def run(self) -> None:
         while (state := await self._read_state()) is not IndexState.VALID:
@@ -193,10 +210,13 @@ class _Build:
         return await self._postgres.run(lambda connection: _state(connection, self._index))
 
     async def _report_progress(self) -> None:
-        progress = await self._postgres.run(lambda connection: _progress(connection, self._index))
+        progress, is_blocked = await self._postgres.run(lambda connection: _progress(connection, self._index))
         if progress is not None and progress != self._said:
             self._said = progress
             self._say(f"The index {self._index}: {progress}")
+        self._blocked_polls = self._blocked_polls + 1 if is_blocked else 0
+        if self._blocked_polls >= _BLOCKED_POLLS and not self._is_patient:
+            raise _Blocked
 
 
 async def _state(connection: Connection, index: LateIndex) -> IndexState:
@@ -210,12 +230,12 @@ async def _state(connection: Connection, index: LateIndex) -> IndexState:
     return IndexState.MISSING if is_valid is None else IndexState.INVALID
 
 
-async def _progress(connection: Connection, index: LateIndex) -> str | None:
-    """What the session that works on the index's table does. None if there is no such session."""
+async def _progress(connection: Connection, index: LateIndex) -> tuple[str | None, bool]:
+    """What the session that works on the index's table does, if there is one, and whether it is blocked."""
     builder = await connection.fetchval(_BUILDER, f"{index.schema}.{index.table}")
     if builder is None:
-        return None
+        return None, False
     if blockers := await holders.blocking(connection, builder):
-        return f"waiting for {' and '.join(blockers)}"
+        return f"waiting for {' and '.join(blockers)}", True
     phase: str | None = await connection.fetchval(_PROGRESS, builder)
-    return phase or f"waiting for the session {builder}"
+    return phase or f"waiting for the session {builder}", False

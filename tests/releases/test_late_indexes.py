@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 
 import pytest
@@ -118,15 +118,14 @@ async def test_init_builds_a_missing_index_and_says_for_whom_it_waits(tables, po
     assert "tidelog.jobs_by_unique_key" in missing
     assert "Build it: `tidelog init`" in missing
 
-    async with AsyncExitStack() as reporting:
-        name = await reporting.enter_async_context(report(postgres_dsn))
+    async with report(postgres_dsn) as name:
         with site.start("init") as init:
             init.expect(f"waiting for {name}")
             assert "A session is building it" in output_of(site, "doctor", "--only", "postgres")
             assert await holders.blockers(tables.connection, 0) == []
-            await reporting.aclose()
-            assert init.end() == 0
-    assert await is_valid(tables)
+            assert init.end() == 0, "a deploy does not wait for the report"
+            assert not await is_valid(tables)
+    await until(lambda: is_valid(tables))
     assert output_of(site, "doctor", "--only", "postgres").startswith("ok")
 
 
