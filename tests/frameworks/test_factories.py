@@ -9,6 +9,7 @@ from flask import Flask
 
 from tidelog import App, DefinitionError, JobContext, Retry, Sink, Source, StrictContext, daily
 from tidelog.observer.errors import BadObserver
+from tidelog.observer.webhook import webhook
 from tidelog.testing import SyncHarness
 
 
@@ -132,3 +133,16 @@ def test_a_function_that_the_factory_creates_is_refused_with_a_remedy(declaratio
     with pytest.raises(error, match="create it outside the factory, or let the factory create the App too"):
         create_app(shared)
     create_app(App())
+
+
+def test_a_factory_declares_a_webhook_twice_unless_its_arguments_differ():
+    app = App()
+
+    def create_app(secret):
+        app.observer("crm", states=["Succeeded"])(webhook("https://crm.example/hook", secret=secret))
+
+    create_app("a" * 16)
+    create_app("a" * 16)
+    with pytest.raises(BadObserver, match="Two observers have the id 'crm'") as refused:
+        create_app("b" * 16)
+    assert "a" * 16 not in str(refused.value)

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import timedelta
 from email.utils import parsedate_to_datetime
 from hashlib import sha256
@@ -109,29 +110,46 @@ def webhook(
     if not timeout > 0:
         raise BadObserver(f"The timeout of the webhook is {timeout} s; it must be more than 0 s.")
     through = _checked_proxy(proxy) if proxy else None
-    extra_headers = _checked_headers(headers or {})
+    extra_headers = tuple(_checked_headers(headers or {}).items())
     tls = httpx.create_ssl_context() if ca_file is None else _tls_context(ca_file)
+    return _Webhook(url, key, timeout, extra_headers, with_job, ca_file, proxy, tls, through)
 
-    async def post(ctx: ObserverContext) -> None:
-        record = await ctx.job() if with_job else None
+
+@dataclass(frozen=True, repr=False)
+class _Webhook:
+    """Equal arguments make equal handlers, so an application factory may declare one again."""
+
+    url: str
+    key: bytes
+    timeout: float
+    headers: tuple[tuple[str, str], ...]
+    with_job: bool
+    ca_file: str | None
+    proxy: str | None
+    tls: ssl.SSLContext = field(compare=False)
+    through: httpx.Proxy | None = field(compare=False)
+
+    def __repr__(self) -> str:
+        return "webhook(…)"  # the address, the headers and the proxy may all have secrets
+
+    async def __call__(self, ctx: ObserverContext) -> None:
+        record = await ctx.job() if self.with_job else None
         body = _body(ctx, None if record is None else to_wire(unguarded(record, passes_on=True)))
         timestamp = str(int(time.time()))
         sent = {
-            **extra_headers,
+            **dict(self.headers),
             "Content-Type": "application/json",
             "User-Agent": "tidelog-webhook",
             ID_HEADER: ctx.idempotency_key,
             EVENT_HEADER: ctx.transition.TYPE,
             TIMESTAMP_HEADER: timestamp,
-            SIGNATURE_HEADER: sign(key, ctx.idempotency_key, timestamp, body),
+            SIGNATURE_HEADER: sign(self.key, ctx.idempotency_key, timestamp, body),
         }
         # A client is bound to its event loop, and a handler that blocks the loop gets it replaced.
         async with httpx.AsyncClient(
-            verify=tls, timeout=timeout, follow_redirects=False, trust_env=False, proxy=through
+            verify=self.tls, timeout=self.timeout, follow_redirects=False, trust_env=False, proxy=self.through
         ) as client:
-            await _post(client, url, sent, body, timeout)
-
-    return post
+            await _post(client, self.url, sent, body, self.timeout)
 
 
 def sign(secret: bytes, event_id: str, timestamp: str, body: bytes) -> str:
