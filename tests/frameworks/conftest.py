@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -21,5 +22,7 @@ def shop(tmp_path_factory, postgres_server):
         with installation.start("up", "shop:app", "--no-monitor", "--metrics", "off") as process:
             process.expect("Tidelog is up")
             yield installation
-            process.stop()
+            process.signal(signal.SIGTERM)
+            assert process.end() == 0
+            assert "Exception ignored" not in "".join(process.said)
         runner.run(drop_database(postgres_server, dsn))

@@ -2,18 +2,19 @@
 
 import asyncio
 import os
+import threading
 from pathlib import Path
 
 import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from django.http import HttpResponse
 from django.urls import path
 from psycopg.conninfo import conninfo_to_dict
 
-from tidelog import App, Retry
+from tidelog import App, Retry, Step, StrictContext
 
 address = conninfo_to_dict(os.environ["SHOP_DATABASE"])
 settings.configure(
@@ -24,6 +25,7 @@ settings.configure(
         "default": {
             "ENGINE": "django.db.backends.postgresql",
             "NAME": address.pop("dbname"),
+            "CONN_MAX_AGE": None,
             "OPTIONS": {**address, "application_name": "shop"},
         }
     },
@@ -54,26 +56,82 @@ async def on_loop() -> int:
     return await sync_to_async(backend)()
 
 
-@app.job("read-slowly", retry=ONCE)
-async def read_slowly() -> int:
-    """Keeps a cursor open until the file `continue` exists."""
-    cursor = await sync_to_async(lambda: connection.chunked_cursor())()
-    await sync_to_async(cursor.execute)("SELECT 42")
-    await sync_to_async(Path("reading").touch)()
-    while not await sync_to_async(Path("continue").exists)():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    return await sync_to_async(read_and_close)(cursor)
+def query(sql: str, *values: object) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(sql, values)
 
 
-def read_and_close(cursor) -> int:
-    with cursor:
-        return cursor.fetchone()[0]
+def save(name: str) -> None:
+    query("INSERT INTO receipts VALUES (%s)", name)
 
 
-@app.job("stay", retry=ONCE)
-async def stay() -> None:
-    await sync_to_async(Path("staying").touch)()
+def locked_rows():
+    with transaction.atomic():
+        save("lost")
+        yield from range(2)
+
+
+@app.job("save", retry=ONCE)
+def save_plainly(name: str) -> None:
+    with transaction.atomic():
+        save(name)
+
+
+@app.job("save-async", retry=ONCE)
+async def save_on_loop(name: str) -> None:
+    await sync_to_async(save)(name)
+
+
+@app.job("raise-in-generator", retry=ONCE)
+def raise_in_generator() -> None:
+    rows = locked_rows()
+    for _ in rows:
+        raise ConnectionError("the partner does not answer")
+
+
+@app.job("return-in-atomic", retry=ONCE)
+def return_in_atomic() -> None:
+    transaction.atomic().__enter__()
+    save("lost")
+
+
+@app.job("return-in-atomic-async", retry=ONCE)
+async def return_in_atomic_on_loop() -> None:
+    await sync_to_async(return_in_atomic.function)()
+
+
+@app.job("return-in-atomic-step", retry=ONCE)
+def return_in_atomic_from_step(ctx: StrictContext) -> None:
+    ctx.step_blocking(Step("save", retry=ONCE), return_in_atomic.function)
+
+
+@app.job("charge", retry=ONCE)
+async def charge() -> None:
+    """Stays inside `atomic` until it is cancelled."""
+    await sync_to_async(return_in_atomic.function)()
+    await sync_to_async(Path("charging").touch)()
     await asyncio.Event().wait()
+
+
+@app.job("enter-tenant", retry=ONCE)
+def enter_tenant() -> None:
+    query("SET search_path = acme")
+    connection.schema_name = "acme"  # as backends for tenants do
+
+
+@app.job("enter-tenant-async", retry=ONCE)
+async def enter_tenant_on_loop() -> None:
+    await sync_to_async(enter_tenant.function)()
+
+
+@app.job("tenant", retry=ONCE)
+def tenant() -> str | None:
+    return getattr(connection, "schema_name", None)
+
+
+@app.job("count-threads", retry=ONCE)
+async def count_threads() -> int:
+    return sum(thread.name.startswith("ThreadPoolExecutor") for thread in threading.enumerate())
 
 
 @app.observer("plain", states=["Succeeded"], wire_names=["plain"], start="beginning", retry=ONCE)

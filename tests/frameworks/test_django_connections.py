@@ -67,8 +67,17 @@ def database(shop):
         yield connection
 
 
-def run(client, wire_name):
-    job = client.wait(client.enqueue(wire_name, {}))
+@pytest.fixture
+def receipts(database):
+    database.execute("CREATE TABLE receipts (name text)")
+    database.execute("CREATE SCHEMA acme CREATE TABLE receipts (name text)")
+    yield lambda: sorted(name for (name,) in database.execute("SELECT name FROM public.receipts"))
+    database.execute("DROP TABLE receipts")
+    database.execute("DROP SCHEMA acme CASCADE")
+
+
+def run(client, wire_name, **arguments):
+    job = client.wait(client.enqueue(wire_name, arguments))
     assert job.state == "Succeeded", job.terminal_cause
     return job
 
@@ -86,22 +95,55 @@ def test_handlers_and_observers_get_over_dropped_connections(shop, client, datab
         drop_connections(database)
     run(client, "async")
     run(client, "plain")
-    wait_until(lambda: database.execute(f"SELECT count(*) {OPEN}").fetchone() == (0,))  # CONN_MAX_AGE is 0
+    wait_until(lambda: database.execute(f"SELECT count(*) {OPEN}").fetchone() == (0,))
 
 
-def test_async_handlers_that_overlap_share_a_connection_until_it_breaks(shop, client, database):
-    staying = client.enqueue("stay", {})
-    wait_until((shop.folder / "staying").exists)
-    reading = client.enqueue("read-slowly", {})
-    wait_until((shop.folder / "reading").exists)
-    backend = run(client, "async").output_value
-    (shop.folder / "continue").touch()
-    assert client.wait(reading).output_value == 42
+@pytest.mark.parametrize(
+    ("wire_name", "cause"),
+    [
+        ("raise-in-generator", "the partner does not answer"),
+        ("return-in-atomic", "returned inside Django's `atomic`"),
+        ("return-in-atomic-async", "returned inside Django's `atomic`"),
+        ("return-in-atomic-step", "'save'"),
+    ],
+)
+def test_an_attempt_that_ends_inside_atomic_fails_and_later_ones_save(client, receipts, wire_name, cause):
+    job = client.wait(client.enqueue(wire_name, {}))
+    assert job.state == "DeadLettered"
+    assert cause in job.terminal_cause
+    assert "save" not in [step.name for step in client.steps(job.job_id)]
 
-    assert drop_connections(database) >= 1
-    assert run(client, "async").output_value != backend
-    client.cancel(staying)
-    client.wait(staying)
+    for name in "abc":
+        run(client, "save", name=name)
+        run(client, "save-async", name=name)
+    assert receipts() == list("aabbcc")
+
+
+def test_the_rollback_of_an_async_handler_spares_another_one(shop, client, receipts):
+    charging = client.enqueue("charge", {})
+    wait_until((shop.folder / "charging").exists)
+    run(client, "save-async", name="kept")
+    assert receipts() == ["kept"]
+    client.cancel(charging)
+    client.wait(charging)
+    assert receipts() == ["kept"]
+
+
+def test_a_tenant_does_not_pass_to_the_next_attempt(client, receipts):
+    run(client, "enter-tenant")
+    run(client, "enter-tenant-async")
+    for name in "abc":
+        assert run(client, "tenant").output_value is None
+        run(client, "save", name=name)
+        run(client, "save-async", name=name)
+    assert receipts() == list("aabbcc")
+
+
+def test_an_async_handler_has_a_thread_only_while_it_needs_one(client):
+    before = run(client, "count-threads").output_value
+    for _ in range(5):
+        run(client, "async")
+    wait_until(lambda: run(client, "count-threads").output_value <= before)
 
 
 def test_the_harness_leaves_the_transaction_of_a_test_case_alone(shop):

@@ -1,26 +1,36 @@
-"""Closes Django's old database connections around handlers, as Django does around requests.
+"""Gives each attempt its own database connections of Django, so that no state passes to another attempt.
 
-Django keeps a connection for each thread, and threads outlive jobs. Nothing here imports Django: it only
-acts if the application has. A connection inside `atomic` is left alone, because it belongs to a `TestCase`
-or to a handler that still runs.
+Django keeps a connection for each thread, and threads outlive jobs. Closing the connection is not enough,
+because its wrapper remembers open `atomic` blocks, and backends keep a tenant's schema there. So the
+wrapper is dropped too, whatever `CONN_MAX_AGE` says. Nothing here imports Django: it only acts if the
+application has.
 """
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import inspect
 import logging
 import sys
-import threading
-from collections.abc import Callable
+import traceback
+from collections.abc import Awaitable, Collection, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Any, Final
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
 
 from tidelog.util.transactions import atomic_blocks
+
+T = TypeVar("T")
 
 _logger: Final = logging.getLogger(__name__)
 
 _DEFAULT_POOL_SIZE: Final = 4
 """That of psycopg's pool."""
+
+in_harness: Final = ContextVar("tidelog.in_harness", default=False)
+"""Whether handlers must use the connections of a test, whose transaction holds the test's rows."""
 
 
 def uses_django() -> bool:
@@ -28,19 +38,69 @@ def uses_django() -> bool:
     return "django.db" in sys.modules
 
 
-def close_old_connections() -> None:
-    """Close the connections of this thread that are broken or older than `CONN_MAX_AGE`."""
-    _for_each_connection(lambda connection: connection.close_if_unusable_or_obsolete())
-
-
 def connections_in_atomic() -> list[Any]:
     """The connections of this thread that are within an `atomic` block of the application."""
-    connections = _connections()
-    return [] if connections is None else list(filter(atomic_blocks, connections.all(initialized_only=True)))
+    return list(filter(atomic_blocks, _opened()))
+
+
+@contextmanager
+def own_connections() -> Iterator[None]:
+    """Surround a plain handler, and close the connections that it has opened. Raises as `ending_atomic`."""
+    of_test = _opened() if in_harness.get() else []
+    _drop_connections(keep=of_test)
+    try:
+        with ending_atomic():
+            yield
+    finally:
+        _drop_connections(keep=of_test)
+
+
+@contextmanager
+def ending_atomic() -> Iterator[None]:
+    """Surround a function, and roll back the `atomic` blocks that it leaves open.
+
+    Raises:
+        RuntimeError: the function has returned inside `atomic`.
+    """
+    depths = {connection: len(atomic_blocks(connection)) for connection in _opened()}
+    try:
+        yield
+    except BaseException as error:
+        _roll_back_open_blocks(depths, error)
+        raise
+    _refuse_return_inside_atomic(_roll_back_open_blocks(depths, None))
+
+
+async def await_with_own_connections(handler: Awaitable[T]) -> T:
+    """Await a handler whose calls of `sync_to_async` have a thread of their own, as those of a view have.
+
+    asgiref starts that thread at the first call, so a handler that never queries has none. A handler that
+    fails does not wait for the thread, which may be stuck in the very query that has timed out.
+
+    Raises:
+        RuntimeError: the handler has returned inside `atomic`.
+    """
+    if in_harness.get():
+        return await handler
+    asgiref = sys.modules["asgiref.sync"]
+    context = asgiref.ThreadSensitiveContext()
+    # `async with` would join the context of a request or another attempt that this task has inherited.
+    token = asgiref.SyncToAsync.thread_sensitive_context.set(context)
+    try:
+        value = await handler
+    except BaseException as error:
+        _end_thread(context, error)
+        raise
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+            asgiref.SyncToAsync.thread_sensitive_context.reset(token)
+    if (ended := _end_thread(context, None)) is not None:
+        _refuse_return_inside_atomic(await asyncio.shield(asyncio.wrap_future(ended)))
+    return value
 
 
 def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:
-    """Warn if plain handlers can take all connections of one of Django's pools, since each keeps its own."""
+    """Warn if handlers can take all connections of one of Django's pools, since each keeps its own."""
     if (connections := _connections()) is None:
         return
     for alias, database in connections.settings.items():
@@ -56,67 +116,82 @@ def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:
                 )
 
 
-def _close_broken_connections() -> None:
-    def check(connection: Any) -> None:
-        if not connection.is_usable():
-            connection.close()
+def _end_thread(context: object, error: BaseException | None) -> Future[list[str]] | None:
+    """Let the thread of an async handler clean up and end. None if the handler has started no thread."""
+    executor = sys.modules["asgiref.sync"].SyncToAsync.context_to_thread_executor.pop(context, None)
+    if executor is None:
+        return None
 
-    _for_each_connection(check)
+    def clean_up() -> list[str]:
+        try:
+            return _roll_back_open_blocks({}, error)
+        finally:
+            _drop_connections(keep=())
 
-
-def _for_each_connection(action: Callable[[Any], object]) -> None:
-    """Errors are only logged: a handler that has committed its work must not fail because of them."""
-    connections = _connections()
-    if connections is None:
-        return
     try:
-        for connection in connections.all(initialized_only=True):
-            if connection.connection is not None and not connection.in_atomic_block:
-                action(connection)
-    except Exception as error:  # noqa: BLE001  each database driver has its own
-        _logger.warning("An old database connection of Django could not be closed: %s", type(error).__name__)
+        ended: Future[list[str]] = executor.submit(clean_up)
+    finally:
+        executor.shutdown(wait=False)
+    return ended
+
+
+def _roll_back_open_blocks(depths: dict[Any, int], error: BaseException | None) -> list[str]:
+    """Roll back this thread's `atomic` blocks beyond the given depths. Returns the aliases that had some."""
+    left_open = [each for each in _opened() if len(atomic_blocks(each)) > depths.get(each, 0)]
+    if not left_open:
+        return []
+    _close_generators(error)
+    for connection in left_open:
+        for block in reversed(atomic_blocks(connection)[depths.get(connection, 0) :]):
+            with suppress(Exception):  # a broken connection has no transaction any more
+                block.__exit__(RuntimeError, None, None)
+    return [connection.alias for connection in left_open]
+
+
+def _close_generators(error: BaseException | None) -> None:
+    """Close the abandoned generators of a handler now, in its thread.
+
+    A generator that is suspended inside `atomic` ends that block when it is collected, and does so on the
+    connection of the collecting thread, which would be that of another attempt.
+    """
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            if not frame.f_code.co_flags & inspect.CO_COROUTINE:  # clearing would end a suspended one
+                with suppress(RuntimeError):  # the frame is still running
+                    frame.clear()
+        error = error.__cause__ or error.__context__
+    gc.collect()
+
+
+def _refuse_return_inside_atomic(aliases: list[str]) -> None:
+    if aliases:
+        raise RuntimeError(
+            f"The function has returned inside Django's `atomic` for the database {aliases[0]!r}, so its "
+            "writes in that block were rolled back. End the block before the function returns."
+        )
+
+
+def _drop_connections(*, keep: Collection[Any]) -> None:
+    """Errors are only logged: a handler that has committed its work must not fail because of them."""
+    for connection in _opened():
+        if connection in keep or connection.allow_thread_sharing:
+            continue
+        del _connections()[connection.alias]
+        try:
+            connection.close()
+        except Exception as error:  # noqa: BLE001  each database driver has its own
+            _logger.warning("A database connection of Django could not be closed: %s", type(error).__name__)
+
+
+def _opened() -> list[Any]:
+    """The wrappers of the connections that this thread has used."""
+    connections = _connections()
+    return [] if connections is None else list(connections.all(initialized_only=True))
 
 
 def _connections() -> Any:
     """`django.db.connections`, if the application has imported and configured Django."""
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     return connections if connections is not None and sys.modules["django.conf"].settings.configured else None
-
-
-class _SharedThread:
-    """Surrounds async handlers. Their queries all run in the one thread of `sync_to_async`.
-
-    A handler that starts or ends alone has the old connections of that thread closed. While others run, only
-    broken ones are closed, because a handler may be reading from a cursor.
-
-    Nothing waits for the thread, so a slow query delays no unrelated job. The thread works in order, which
-    puts the check before the handler's first query.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._running = 0
-        self._queued: dict[Callable[[], None], Future[None]] = {}
-
-    def __enter__(self) -> None:
-        with self._lock:
-            self._submit(_close_broken_connections if self._running else close_old_connections)
-            self._running += 1
-
-    def __exit__(self, *_: object) -> None:
-        with self._lock:
-            self._running -= 1
-            if not self._running:
-                self._submit(close_old_connections)
-
-    def _submit(self, check: Callable[[], None]) -> None:
-        if _connections() is None:
-            return
-        queued = self._queued.get(check)
-        if queued is None or queued.running() or queued.done():
-            with suppress(RuntimeError):  # the process is ending
-                executor = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor
-                self._queued[check] = executor.submit(check)
-
-
-around_async_handler: Final = _SharedThread()

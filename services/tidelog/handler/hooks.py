@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TypeAlias, TypeVar
 
-from tidelog.handler.django_connections import close_old_connections
+from tidelog.handler.django_connections import own_connections, uses_django
 from tidelog.handler.signature import DefinitionError
 
 ThreadHook: TypeAlias = Callable[[], AbstractContextManager[object]]
@@ -38,12 +38,8 @@ def check_hooks(hooks: object) -> tuple[ThreadHook, ...]:
 
 def call_with_hooks(hooks: tuple[ThreadHook, ...], handler: Callable[[], T]) -> T | None:
     """Call a plain handler within the hooks, the first one outermost. None if a hook suppressed its error."""
-    close_old_connections()
-    try:
-        with ExitStack() as stack:
-            for hook in hooks:
-                stack.enter_context(hook())
-            return handler()
-        return None  # type: ignore[unreachable]
-    finally:
-        close_old_connections()
+    with own_connections() if uses_django() else nullcontext(), ExitStack() as stack:
+        for hook in hooks:
+            stack.enter_context(hook())
+        return handler()
+    return None  # type: ignore[unreachable]

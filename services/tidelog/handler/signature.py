@@ -31,6 +31,7 @@ from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, w
 from tidelog.handler.strict_context import StrictContext
 from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinted_class, signature_of
 from tidelog.util.arrays import numpy_advice
+from tidelog.util.declarations import hidden_coroutine
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
 from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog.values.typed.roundtrip import (
@@ -372,6 +373,8 @@ def check_handler(function: Callable[..., object], arguments: list[inspect.Param
     """Raise `DefinitionError` unless a worker can call the function with these arguments, for a result."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
+    if problem := hidden_coroutine(function):
+        raise DefinitionError(problem)
     for each in () if hasattr(function, "__wrapped__") else arguments:  # a decorator may resolve them
         if type(each.default).__name__.startswith("Depend") and hasattr(each.default, "use_cache"):
             _logger.warning(_DEPENDENCY, each.name, what)

@@ -18,6 +18,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
+from tidelog.handler.django_connections import in_harness
 from tidelog.handler.durable.step_port import OnPath
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent, LeaseKey
 from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
@@ -364,6 +365,7 @@ class _VirtualCancelSignal(CancelSignal):
 def _context_of(attempt: VirtualAttempt) -> Context:
     context = Context()
     context.run(current_attempt.set, attempt)
+    context.run(in_harness.set, True)
     return context
 
 

@@ -1,8 +1,9 @@
-"""Whether a second declaration of a handler repeats the first, as when an application factory runs twice."""
+"""Checks that jobs, observers and tasks share, such as whether a second declaration repeats the first."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import inspect
+from collections.abc import Callable, Mapping
 
 
 def name_of(function: object) -> str:
@@ -33,3 +34,19 @@ def conflict(first: Mapping[str, object], second: Mapping[str, object], *, key: 
             " the factory create the App too."
         )
     return remedy
+
+
+def hidden_coroutine(function: Callable[..., object]) -> str | None:
+    """What to tell the author of a plain function that wraps an `async def`. None for other functions.
+
+    Only a call would show whether the wrapper runs the coroutine, or returns it from a thread without a loop.
+    """
+    if not inspect.isfunction(function) or inspect.iscoroutinefunction(function):
+        return None
+    if not inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
+        return None
+    return (
+        f"{name_of(function)} is an `async def`, but its decorator has replaced it with the plain function "
+        f"{function.__code__.co_qualname}. Make that an `async def` that awaits it. If the decorator runs "
+        "the coroutine itself, declare a plain function that calls the decorated one."
+    )

@@ -81,6 +81,27 @@ class Running(TestCase):
         stored = asyncio.run(stored_payload(job["job_id"]))
         assert b"$encrypted" in stored
 
+    def test_the_error_of_another_commit_callback_drops_no_task(self):
+        def clear_cache():
+            raise ConnectionError("the cache does not answer")
+
+        with self.assertRaises(ConnectionError), transaction.atomic(using="archive"):
+            transaction.on_commit(clear_cache, using="archive")
+            results = [tasks.count_orders.enqueue() for _ in range(2)]
+        assert [finished(result).status for result in results] == ["SUCCESSFUL"] * 2
+
+    def test_a_task_that_cannot_be_sent_raises_after_the_earlier_commit_callbacks(self):
+        called = []
+        with (
+            mock.patch.object(type(app.sync_client()), "send", side_effect=TimeoutError, create=True) as send,
+            self.assertRaises(TimeoutError),
+            transaction.atomic(using="archive"),
+        ):
+            transaction.on_commit(lambda: called.append("earlier"), using="archive")
+            tasks.count_orders.enqueue()
+            tasks.count_orders.enqueue()
+        assert (called, send.call_count) == (["earlier"], 1)
+
     def test_results(self):
         flaky, failed, found = tasks.flaky.enqueue(), tasks.fail.enqueue(), beside_a_view.enqueue()
         counted = asyncio.run(tasks.count_orders.aenqueue())

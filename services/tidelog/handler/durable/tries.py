@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
@@ -14,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from tidelog.handler.django_connections import ending_atomic, uses_django
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.errors import StepFailed
 from tidelog.handler.durable.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
@@ -205,7 +207,8 @@ class StepOperation(StrictOperation):
         self._begin()
         wait = self.attempt.host.wait_in_thread
         try:
-            value = self._call()
+            with ending_atomic() if uses_django() else nullcontext():
+                value = self._call()
             if inspect.isawaitable(value):
                 value = wait(value)
         except BaseException as error:  # noqa: BLE001  it is recorded or raised
