@@ -110,9 +110,9 @@ _LISTS: Final[dict[str, Query]] = {
     "jobs: schedule": _page(schedule_id=ScheduleId("q-1/schedule-0")),
     "jobs: batch": _page(member_of=JobId("mail/batch-0")),
     "jobs: worker": _page(worker_id=WorkerId("host-7")),
-    "jobs: rare tag": _page(any_tag=(("customer", "333"),)),
-    "jobs: frequent tag": _page(any_tag=(("tenant", "3"),)),
-    "jobs: frequent tag, queue": _page(any_tag=(("tenant", "3"),), queue=_MAIL),
+    "jobs: rare tag": _page(any_tag=((("customer", "333"),),)),
+    "jobs: frequent tag": _page(any_tag=((("tenant", "3"),),)),
+    "jobs: frequent tag, queue": _page(any_tag=((("tenant", "3"),),), queue=_MAIL),
 }
 
 
@@ -142,7 +142,9 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
         connection, job_traits.Trait.SUPERSEDED, [JobId(f"mail/{10 * number + 4}") for number in range(50)]
     ),
     "counts by state": lambda connection, _: jobs.count_by_state(connection),
-    "tab: frequent tag": lambda connection, _: jobs.count(connection, JobFilter(any_tag=(("tenant", "3"),))),
+    "tab: frequent tag": lambda connection, _: jobs.count(
+        connection, JobFilter(any_tag=((("tenant", "3"),),))
+    ),
     "tabs": lambda connection, now: jobs.tabs(connection, JobFilter(), now),
     "tabs: queue": lambda connection, now: jobs.tabs(connection, JobFilter(queue=_MAIL), now),
     "job": lambda connection, _: diagnose(connection, JobId("mail/1000")),

@@ -141,6 +141,15 @@ groups:
           description: "Jobs run, but the dashboard and `client.get` show old states. Check that `tidelog projector` runs, and read its log."
           runbook: "docs/runbooks/postgres-is-behind.md"
 
+      - alert: TidelogHandlersWaitForTables
+        expr: sum(tidelog_worker_waiting_readers) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} handlers hold their slots while they wait for the tables"
+          description: "Other jobs stand still once all slots are taken. The workers' logs name the cause, such as a projector that is down or a password that has expired."
+          runbook: "docs/runbooks/postgres-is-behind.md"
+
       - alert: TidelogObserverDown
         # It ran within the last day, but for less than half of the last five minutes. So a crash loop counts too.
         expr: |

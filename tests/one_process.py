@@ -142,7 +142,7 @@ class OneProcess:
 
     def _open_worker(self, settings):
         chosen, stop = WorkerSettings(quarantine_after=0, **settings), StopRequest()
-        return open_worker(self.app, chosen, stop, prune=False, metrics_enabled=False, give_up=print)
+        return open_worker(self.app, chosen, stop, metrics_enabled=False, give_up=print)
 
     @asynccontextmanager
     async def observer(self, observer_id):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Final, overload
 
+from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds
 from tidelog_events.states import JobState
 
@@ -140,3 +141,12 @@ def decode_text(content: bytes) -> str:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:
         raise NotUtf8 from None
+
+
+def matching_tags(text: str) -> tuple[str | tuple[str, str], ...]:
+    """The tags that a filter means by this string. `KEY=VALUE` is a pair, or a label with an equals sign.
+
+    The key may have one too: `a=b=c` is a pair in two ways.
+    """
+    pairs = [(text[: found.start()], text[found.end() :]) for found in re.finditer("=", text)]
+    return (text, *(pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)))

@@ -14,6 +14,7 @@ from tidelog_postgres.address import Host
 
 _ENTRY: Final = re.compile(r"((?:\\.|[^\\:])*):" * 4 + "(.*)")
 """Host, port, database, user and password. Tokens are often written with their colons unescaped."""
+_DEFAULT_PORT: Final = 5432
 _ESCAPE: Final = re.compile(r"\\([\\:])")
 
 
@@ -30,7 +31,9 @@ def password_in_file(options: Mapping[str, str], host: Host) -> str | None:
     except (OSError, RuntimeError, KeyError):  # no file, no home directory, or a user without a name
         return None
     database = options.get("dbname") or os.environ.get("PGDATABASE") or user
-    wanted = ("localhost" if host.name.startswith("/") else host.name, str(host.port), database, user)
+    is_local = host.name is None or host.name.startswith("/")
+    port = str(host.port or os.environ.get("PGPORT") or _DEFAULT_PORT)
+    wanted = ("localhost" if is_local else host.name, port, database, user)
     for entry in filter(None, (_ENTRY.fullmatch(line.strip()) for line in lines)):
         *keys, password = (_ESCAPE.sub(r"\1", field) for field in entry.groups())
         if all(key in ("*", value) for key, value in zip(keys, wanted, strict=True)):

@@ -148,9 +148,7 @@ def settings(running) -> Iterator[Settings]:
             await encrypting.erase("erased")
             job_id = await encrypting.enqueue("pay", {"name": PRIVATE}, queue="checked-steps")
         stop, steps_only = StopRequest(), WorkerSettings(queues=("checked-steps",))
-        async with open_worker(
-            app, steps_only, stop, prune=False, metrics_enabled=False, give_up=print
-        ) as work:
+        async with open_worker(app, steps_only, stop, metrics_enabled=False, give_up=print) as work:
             working = asyncio.create_task(work(stop))
             async with app.client() as client, asyncio.timeout(SECONDS):
                 while (job := await client.get(job_id)) is None or job.wait is None:  # noqa: ASYNC110
@@ -408,9 +406,7 @@ def test_a_strict_handler_whose_steps_have_changed_needs_a_higher_version(check,
 
     async def leave_waiting():
         app, stop = release_of(first), StopRequest()
-        async with open_worker(
-            app, WorkerSettings(), stop, prune=False, metrics_enabled=False, give_up=print
-        ) as work:
+        async with open_worker(app, WorkerSettings(), stop, metrics_enabled=False, give_up=print) as work:
             working = asyncio.create_task(work(stop))
             async with app.client() as client, asyncio.timeout(SECONDS):
                 job_id = await client.enqueue("strict", queue="checked-strict")
@@ -444,9 +440,7 @@ def test_a_handler_that_waits_with_a_job_context_stops_its_jobs(running, check, 
 
     async def leave_waiting():
         stop = StopRequest()
-        async with open_worker(
-            old, WorkerSettings(), stop, prune=False, metrics_enabled=False, give_up=print
-        ) as work:
+        async with open_worker(old, WorkerSettings(), stop, metrics_enabled=False, give_up=print) as work:
             working = asyncio.create_task(work(stop))
             async with old.client() as client, asyncio.timeout(SECONDS):
                 await client.enqueue("nap", queue="checked-naps", delay=LATER)

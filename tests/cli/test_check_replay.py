@@ -336,7 +336,7 @@ def shop(running, tmp_path_factory) -> Iterator[Installation]:
         async with (
             asyncio.timeout(SECONDS),
             app.client() as client,
-            open_worker(app, settings, stop, prune=False, metrics_enabled=False, give_up=print) as work,
+            open_worker(app, settings, stop, metrics_enabled=False, give_up=print) as work,
         ):
             working = asyncio.create_task(work(stop))
             for name in ("ended", "running", "payout", *WAITING):

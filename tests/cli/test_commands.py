@@ -153,7 +153,6 @@ def test_a_missing_installation_is_reported_and_not_created(embedded: Installati
         ["worker", "shop:app", "--weights", "a=1,a=2"],
         ["worker", "shop:app", "--concurrency", "0"],
         ["worker", "shop:app", "--processes", "0"],
-        ["worker", "tidelog.demo.hashing:app", "--prune-schedules"],
         ["observe", "tidelog.demo.hashing:app"],
         ["observe", "tidelog.demo.hashing:app", "--observer", "missing"],
         ["replay", "none.jsonl"],

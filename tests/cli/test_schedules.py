@@ -144,7 +144,7 @@ def test_a_restart_after_sigkill_loses_and_repeats_no_tick(installation: Install
         process.end()
     before = len(rows(TICKS))
     declare(installation.folder)
-    with installation.start("up", "clocks:app", "--prune-schedules") as process:
+    with installation.start("up", "clocks:app") as process:
         process.expect("Removed the schedule clocks/yearly")
         wait_until(lambda: len(rows(TICKS)) >= before + 3)
         process.stop()

@@ -13,8 +13,8 @@ from tests.client.test_reading import Table
 
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
-from tidelog.handler.schedules import ScheduleSync
-from tidelog_events.commands import PutSchedule, RemoveSchedule
+from tidelog.handler.schedule_sync import ScheduleSync
+from tidelog_events.commands import PutSchedule
 
 NIGHTLY = Schedule("billing/nightly", "0 3 * * *", "send-invoice")
 HOURLY = Schedule("reports/hourly", "0 * * * *", "report")
@@ -64,23 +64,3 @@ async def test_rejected_schedule_is_logged_and_the_others_are_put(
     assert list(engine.schedules) == ["billing/nightly"]
     assert "An engine rejected the schedule billing/odd" in caplog.text
     assert "Mars/Phobos" in caplog.text
-
-
-async def test_undeclared_schedules_stay_unless_pruned(log: ProbedLog, engine: CoreEngine) -> None:
-    table = Table(engine)
-    table.caught_up.set()
-
-    async def start(name: str, *schedules: Schedule, prune: bool) -> None:
-        await ScheduleSync(schedules, opener(log, table), name=name, prune=prune).run(asyncio.Event())
-
-    async with Client.open(log, TOPICS) as client:
-        await client.put_schedule(Schedule("billing/by-hand", "0 5 * * *", "send-invoice"), actor="ann")
-    await start("shop", NIGHTLY, HOURLY, prune=True)
-    await start("other shop", Schedule("billing/other", "0 4 * * *", "x"), prune=True)
-
-    await start("shop", NIGHTLY, prune=False)
-    assert len(engine.schedules) == 4
-    await asyncio.gather(*(start("shop", NIGHTLY, prune=True) for _ in range(3)))
-    assert set(engine.schedules) == {"billing/nightly", "billing/by-hand", "billing/other"}
-    removals = [command for command in engine.commands if isinstance(command, RemoveSchedule)]
-    assert {command.actor for command in removals} == {"app shop"}

@@ -357,6 +357,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "poll_steps",
         "watch_job",
         "expire_worker",
+        "declare_schedules",
     }
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
     assert audit == [

@@ -114,9 +114,7 @@ class Shop:
     async def working(self, **settings: object):
         chosen = WorkerSettings(**{"quarantine_after": 0.0, "grace_seconds": 0.0, **settings})
         async with (
-            open_worker(
-                self.app, chosen, StopRequest(), prune=False, metrics_enabled=False, give_up=print
-            ) as role,
+            open_worker(self.app, chosen, StopRequest(), metrics_enabled=False, give_up=print) as role,
             at_work(SimpleNamespace(run=role)),
         ):
             yield

@@ -126,10 +126,7 @@ async def waiters(
 
 async def children(connection: Connection, job_ids: Collection[JobId]) -> set[JobId]:
     """The children of some jobs that have not ended, and their children in turn."""
-    try:
-        return {row[0] for row in await connection.fetch(_CHILDREN, list(job_ids))}
-    except InsufficientPrivilegeError:
-        return set()
+    return {row[0] for row in await connection.fetch(_CHILDREN, list(job_ids))}
 
 
 async def earlier_states(
@@ -146,8 +143,5 @@ async def earlier_states(
     and are now.
     """
     query = _EARLIER_STATES + _NOT_BEGUN_SINCE if unless_begun else _EARLIER_STATES
-    try:
-        rows = await connection.fetch(query, list(sequences), list(sequences.values()), unless_tagged)
-    except InsufficientPrivilegeError:
-        return {}
+    rows = await connection.fetch(query, list(sequences), list(sequences.values()), unless_tagged)
     return {row["job_id"]: JobState(row["state"]) for row in rows}

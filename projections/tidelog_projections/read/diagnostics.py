@@ -100,6 +100,7 @@ class JobDiagnostics:
         holders: the running jobs whose leases expire first, at most `MAX_HOLDERS`.
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
+        replaced: an older job with its unique key that runs an attempt or its undos, if it is scheduled.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: the hanging handlers of the queue, if the job is scheduled.
         operations: its steps, waits, calls and races, unless it has succeeded. Nothing is decrypted.
@@ -122,6 +123,7 @@ class JobDiagnostics:
     holders: tuple[Holder, ...] = ()
     members: MembersLeft | None = None
     line: OrderLine | None = None
+    replaced: JobId | None = None
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
     operations: tuple[JobOperation, ...] = ()
@@ -157,6 +159,13 @@ _LEASED_WITH_KEY: Final = (
     f"SELECT count(*) FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]}"
     " AND queue = $1 AND concurrency_key = $2"
 )
+_REPLACED: Final = """
+SELECT job_id FROM (
+    SELECT job_id, state, cancel_requested, terminal_at, caller FROM tidelog.jobs
+    WHERE queue = $1 AND unique_key = $2 AND enqueue_sequence < $3 ORDER BY enqueue_sequence DESC LIMIT 1000
+) AS older WHERE terminal_at IS NULL AND (state = 'Leased' OR cancel_requested)
+    AND coalesce((caller ->> 'depth')::integer, 0) >= $4 LIMIT 1
+"""
 _HOLDERS: Final = (
     "SELECT job_id, lease_owner AS worker_id, lease_expiry FROM tidelog.jobs"
     f" WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]} AND queue = $1"
@@ -206,6 +215,12 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
     if with_steps and readable_steps and job.state is not JobState.SUCCEEDED:
         notes = await step_notes(connection, job.job_id) if readable_notes else []
         operations = program(job, await job_steps(connection, job.job_id), notes, now)
+    replaced = None
+    if job.state is JobState.SCHEDULED and job.unique_key is not None:
+        depth = 0 if job.caller is None else job.caller.depth
+        replaced = await connection.fetchval(
+            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth
+        )
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()
     if job.state is JobState.SCHEDULED:
@@ -235,6 +250,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         else await members_left(connection, job),
         line=await order_line(connection, job),
         calls=await call_tree(connection, job) if with_steps else CallTree(),
+        replaced=replaced,
         ahead=ahead,
         hanging=hanging,
         operations=tuple(operations),

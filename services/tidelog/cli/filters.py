@@ -48,7 +48,18 @@ _FILTERS: Final = {
     ),
     "queue": _Filter("queue", "Only jobs in this queue.", parse=parse_queue),
     "wire_name": _Filter("wire_name", "Only jobs of this type."),
-    "tag": _Filter("tags", "Only jobs with this tag.", "LABEL|KEY=VALUE"),
+    "tag": _Filter(
+        "tags",
+        "Only jobs with this tag. If it is repeated, jobs must have all of these tags.",
+        "LABEL|KEY=VALUE",
+        hint=list[str] | None,
+    ),
+    "any_tag": _Filter(
+        "any_tags",
+        "Only jobs with at least one of these tags. Can be repeated.",
+        "LABEL|KEY=VALUE",
+        hint=list[str] | None,
+    ),
     "workflow": _Filter("workflow_id", "Only jobs of this workflow.", "ID"),
     "batch": _Filter("member_of", "Only members of this batch.", "ID"),
     "schedule": _Filter("schedule_id", "Only jobs of this schedule.", "ID"),
@@ -87,17 +98,15 @@ def with_filters(command: CommandT) -> CommandT:
 
 def given_filters(options: Mapping[str, Any], *, changes_jobs: bool = False) -> JobFilters:
     """The filters that were given, as arguments of `Client.jobs`. With `changes_jobs`, none may be empty."""
-    from tidelog.client.lists.job_query import matching_tags
-
     given = {}
     for name, row in _FILTERS.items():
-        if (text := options[name]) == "" and row.parse is None:
+        text = options[name]
+        if row.parse is None and (text == "" or (isinstance(text, list) and "" in text)):
             problem = f"{_flag(name)} is empty, perhaps because a shell variable is not set."
             if changes_jobs:
                 raise UsageError(f"{problem} Nothing was done. Give the filter a value, or leave it out.")
-            print_message(f"tidelog: {problem} It {'matches no job' if name == 'tag' else 'is ignored'}.")
-        parse = matching_tags if name == "tag" else row.parse
-        if value := text if text is None or parse is None else parse(text):
+            print_message(f"tidelog: {problem} It {'matches no job' if text else 'is ignored'}.")
+        if value := text if text is None or row.parse is None else row.parse(text):
             given[row.argument] = value
     return cast("JobFilters", given)
 

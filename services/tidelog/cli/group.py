@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
 
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
-
-from tidelog.cli.console import print_message
-from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 
 _ENV_FILE: Final = "--env-file"
 _WITH_COMMAS: Final = ("--queues", "--weights", "--delays", "--only")
@@ -60,7 +56,7 @@ class RootGroup(TyperGroup):
         return super().parse_args(ctx, own + others)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """The name, the command and its arguments. Refuses a command that would lose a filter."""
+        """The name, the command and its arguments. Refuses a command that would lose an option."""
         if args[0] == "retry":  # its name in other job systems, from which Typer cannot guess ours
             ctx.fail(
                 "No such command 'retry'. Use 'requeue' for a failed job, or 'rerun' for a copy of a job."
@@ -84,7 +80,7 @@ class RootGroup(TyperGroup):
 
 
 def _check_repeats(command: Any, arguments: list[str]) -> None:
-    """Typer keeps only the last value of an option. Scripts may rely on that, but a lost filter does harm."""
+    """Refuse an option that is repeated with another value, of which Typer would keep only the last."""
     options = {name: each for each in command.params if isinstance(each, TyperOption) for name in each.opts}
     given: dict[str, list[str]] = {}
     rest = iter(arguments)
@@ -95,19 +91,11 @@ def _check_repeats(command: Any, arguments: list[str]) -> None:
         elif name in options and not options[name].is_flag:
             given.setdefault(name, []).append(value if equals else next(rest, ""))
     for name, values in given.items():
-        if options[name].multiple or len(set(values)) == 1:
-            continue
-        if options[name].rich_help_panel == "Filters" and "--actor" in options:  # only changes have an actor
+        if not options[name].multiple and len(set(values)) > 1:
+            remedy = "Separate several values with commas." if name in _WITH_COMMAS else "Give it once."
             raise typer.BadParameter(
-                "it is repeated with another value, so nothing was done. Give this filter once.",
-                param_hint=name,
+                f"it is repeated with another value, so nothing was done. {remedy}", param_hint=name
             )
-        if given.get("--log-format", [])[-1:] == [LogFormat.JSON]:  # the command has not set up its log yet
-            set_up_logging(LogLevel.WARNING, LogFormat.JSON)
-        hint = " Separate several values with commas." if name in _WITH_COMMAS else ""
-        print_message(
-            f"tidelog: {name} is repeated, and only its last value counts.{hint}", level=logging.WARNING
-        )
 
 
 def _hide_types_of_flags(command: Any, ctx: Any) -> None:

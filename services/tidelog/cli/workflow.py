@@ -9,7 +9,7 @@ import typer
 
 from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_json, print_line
-from tidelog.cli.exits import CommandFailed, UsageError
+from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -73,7 +73,10 @@ async def workflow(
         return
     async with open_client(settings, reads=True) as client:
         if repair:
-            _print_repair(await client.repair_workflow(workflow_id, actor=actor, timeout=timeout), as_json)
+            repaired = await client.repair_workflow(workflow_id, actor=actor, timeout=timeout)
+            _print_repair(repaired, as_json)
+            if repaired.left:
+                raise typer.Exit(ExitCode.FAILED)
             return
         cancelled = await client.cancel_workflow(workflow_id, actor=actor, timeout=timeout)
     if as_json:

@@ -10,12 +10,14 @@ from typing import Final, Self, Unpack
 from tidelog.client.building.enqueue_hooks import EnqueueHook, runs_hooks, tags_from
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import JobOptions, NewJob, for_store, new_job
-from tidelog.client.errors import NotOpen
+from tidelog.client.errors import Duplicate, InvalidCommand, NotOpen
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.many import submit_many, submit_one, without_blocking
 from tidelog.util.shell import suggest
 from tidelog_events.commands import CloseBatch
+from tidelog_events.identity import is_generated
 from tidelog_events.replies import Result
+from tidelog_events.states import JobState
 
 _CHUNK_JOBS: Final = 5_000
 """How many jobs are in memory at the same time. With fewer, waiting for replies takes longer than sending."""
@@ -25,7 +27,8 @@ class Batch:
     """Enqueues the members of a batch, and closes it at the end of the block.
 
     If the block raises, or the process dies in it, the batch stays open: its members run, but the batch does
-    not. To continue, use `Client.batch` again with the same key, or `Client.continue_batch`.
+    not. To continue, use `Client.batch` again with the same keys for the batch and its members, or
+    `Client.continue_batch`.
 
     Attributes:
         job_id: the job that waits for the members.
@@ -45,6 +48,9 @@ class Batch:
         self._workflow_id = None if job is None else job.command().workflow_id
         self._job = job
         self._timeout = timeout
+        self._needs_keys = False
+        """Whether an earlier run may have added the same members, which only their keys would show."""
+        self._was_entered = False
 
     @runs_hooks
     async def enqueue(
@@ -54,6 +60,7 @@ class Batch:
 
         Raises:
             BatchNotOpen: the batch was closed or cancelled.
+            InvalidCommand: `Client.batch` has found an existing batch, and the member has no key.
         """
         member = self._member(job, payload, options).tagged(tags_from(self.enqueue_hooks))
         return await submit_one(self._dispatcher.span, self._dispatcher.enqueue, member, self._timeout)
@@ -84,7 +91,13 @@ class Batch:
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
-            await submit_one(self._dispatcher.span, self._dispatcher.enqueue, self._job, self._timeout)
+            self._needs_keys, self._was_entered = self._was_entered, True
+            try:
+                await submit_one(
+                    self._dispatcher.span, self._dispatcher.enqueue, self._job, self._timeout, "raise"
+                )
+            except Duplicate as existing:  # a batch that no longer waits refuses all new members itself
+                self._needs_keys = existing.state is JobState.AWAITING_PARENT
         return self
 
     async def __aexit__(
@@ -101,6 +114,16 @@ class Batch:
             )
 
     def _member(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:
+        member = self._new_member(job, payload, options)
+        if self._needs_keys and is_generated(member.job_id.partition("/")[2]):
+            raise InvalidCommand(
+                "key",
+                f"the batch {self.job_id} exists already, and may have this member, which has no key. Give "
+                "each member a key, or add only the missing ones with client.continue_batch",
+            )
+        return member
+
+    def _new_member(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:
         if not isinstance(job, NewJob):
             return new_job(
                 *for_store(job, payload, self._dispatcher.codec.large),

@@ -7,8 +7,9 @@ So a rerun may be repeated, even after its copies have ended and match its filte
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from hashlib import blake2b
 from typing import Final
 
@@ -22,17 +23,19 @@ from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
 from tidelog_events.causes import data_key_erased
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import CommandId, JobId
+from tidelog_events.instants import Instant, from_datetime
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import EnqueueReply, Result
 from tidelog_events.specs import JobSpec
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
-from tidelog_events.wire import Tags
+from tidelog_events.wire import Tag, Tags
 from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.tables.job_values import UNWRITTEN_TAG
 
 MAX_GENERATION: Final = 999_999
+_TICK: Final = re.compile(r"@([0-9]{8}T[0-9]{6}Z)$")
 _COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
 _TAG: Final = "rerun_of"
 
@@ -78,10 +81,16 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
         actor=actor,
         job_id=JobId(f"{job.queue}/rerun-{origin}-{check_generation(generation)}"),
         wire_name=job.wire_name,
-        # For the handler of a schedule, `ctx.due_time` says which day or hour it works on.
-        due_time=None if job.schedule_id is None else job.due_time,
+        due_time=None if job.schedule_id is None else tick_of(job.job_id, job.tags) or job.due_time,
         **options,
     )
+
+
+def tick_of(job_id: str, tags: Iterable[Tag]) -> Instant | None:
+    """The tick of a schedule's job, or of its copy. None for a job that was triggered by hand."""
+    original = next((tag[1] for tag in tags if isinstance(tag, tuple) and tag[0] == _TAG), job_id)
+    tick = _TICK.search(original if _COPY.fullmatch(job_id.partition("/")[2]) else job_id)
+    return None if tick is None else from_datetime(datetime.fromisoformat(tick[1]))
 
 
 def check_generation(generation: int) -> int:

@@ -154,7 +154,6 @@ class SyncClient(SyncResults):
     batch = without_await(Client.batch)
     continue_batch = without_await(Client.continue_batch)
     members = without_await(Client.members)
-    _all_members = without_await(Client._all_members)  # noqa: SLF001  for `JobContext.members_blocking`
     close_batch = without_await(Client.close_batch)
     cancel = without_await(Client.cancel)
     requeue = without_await(Client.requeue)

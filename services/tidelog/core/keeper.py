@@ -11,8 +11,8 @@ from tidelog_events.wire import Message
 class Keeper(Message):
     """A job whose repair may need other jobs, as they have last heard of it.
 
-    It is a job that has failed, or the caller of a cancelled child. The others stay for the retention time
-    of `state`, counted from `at`. Then they ask whether the keeper has changed.
+    It is a job that has failed, or the caller of a failed or cancelled child. The others stay for the
+    retention time of `state`, counted from `at`. Then they ask whether the keeper has changed.
 
     Attributes:
         sequence: its enqueue sequence, since its id may be reused.

@@ -9,9 +9,10 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeAlias
 
 from pydantic import (
     BaseModel,
@@ -43,6 +44,7 @@ from tidelog.values.typed.roundtrip import (
     kind_of_error,
     omission,
 )
+from tidelog.values.typed.unset import unset_fields
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes, from_json_types, from_python
 
@@ -94,6 +96,9 @@ _DEPENDENCY: Final = (
     "The default of the argument %r of %s is a dependency of FastAPI or taskiq. Tidelog does not resolve it, "
     "so the handler would get the object itself. Open the resource in the handler or in the App's lifespan."
 )
+
+Arguments: TypeAlias = tuple[JsonBytes, JsonBytes]
+"""A payload, and the same with the unset fields of its models."""
 
 
 class HandlerSignature:
@@ -158,7 +163,7 @@ class HandlerSignature:
         """pydantic's core schema of a model whose field `value` is the result."""
         return self._result.__pydantic_core_schema__
 
-    def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> JsonBytes:
+    def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Arguments:
         """The payload for these arguments: a JSON object. Defaults are left out; the worker fills them in.
 
         Raises:
@@ -175,27 +180,37 @@ class HandlerSignature:
             reason = first_error(error) + numpy_advice(error.errors()[0]["input"])
             raise InvalidArguments(f"The arguments of {self._what} are wrong: {reason}") from None
         if not self._checks:
-            return self._dump(model, _DUMPS[0])[1]
+            payload = self._dump(model, _DUMPS[0])[1]
+            return payload, payload
         return self._checked_payload(model, given)
 
-    def _checked_payload(self, model: BaseModel, given: Mapping[str, object]) -> JsonBytes:
+    def _checked_payload(self, model: BaseModel, given: Mapping[str, object]) -> Arguments:
         sent = {field: getattr(model, field) for field in self._checks if field in model.model_fields_set}
         iterators = [field for field, value in sent.items() if isinstance(value, Iterator)]
         sent |= {field: self._items(field, sent[field]) for field in iterators}
         for field, value in sent.items() if self._decodes else ():
             if (loss := misread(given[self._names[field]], value)) is not None:
                 raise self._refusal(self._names[field], loss.reason)
-        refusals: list[InvalidArguments] = []
-        for options in _DUMPS:
+
+        def checked_dump(options: Mapping[str, Any]) -> JsonBytes:
             for field in iterators:  # each dump uses them up
                 setattr(model, field, iter(sent[field]))
             dumped, payload = self._dump(model, options)
+            self._check_arrival(sent, dumped, payload)
+            return payload
+
+        unset = unset_fields({name: sent[name] for name in sent if self._checks[name] is Check.ROUND_TRIP})
+        refusals: list[InvalidArguments] = []
+        for options in _DUMPS:
             try:
-                self._check_arrival(sent, dumped, payload)
+                complete = checked_dump(options)
             except InvalidArguments as refusal:
                 refusals.append(refusal)
-            else:
-                return payload
+                continue
+            if unset:
+                with suppress(InvalidArguments):  # a validator or a union may need the fields
+                    return checked_dump({**options, "exclude": unset}), complete
+            return complete, complete
         raise refusals[1]  # the refusal of the dump that is meant for a round trip
 
     def _items(self, field: str, iterator: Iterator[object]) -> list[object]:
@@ -359,10 +374,10 @@ class HandlerSignature:
         """As `encode_output`, for the child of a call. The caller must get an equal value."""
         if self.result_hint is Any:
             return self.encode_output(value)
-        # If the job type has a sink, the output must keep the format that the sink expects.
-        for_sink = self.encode_output if self._output_options else None
         try:
-            return value_type(self.result_hint).encode_equal(value, for_sink)
+            if self._output_options:  # the output must keep the format that the job type's sink expects
+                return value_type(self.result_hint).encode_equal(value, self.encode_output)
+            return value_type(self.result_hint).encode_intact(value)
         except UnfitValue as error:
             raise OutputNotJson(
                 f"the output of {self._what} would not reach its caller: it {error}{numpy_advice(value)}"

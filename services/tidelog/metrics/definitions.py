@@ -172,6 +172,11 @@ STEP_FAILURES = _define(
 )
 SLOTS = _define("gauge", "worker_slots", "How many jobs the worker can run at once.")
 RUNNING = _define("gauge", "worker_running_jobs", "Handlers that run now.")
+WAITING_READERS = _define(
+    "gauge",
+    "worker_waiting_readers",
+    "Running handlers that hold their slots while they wait for the tables.",
+)
 
 # Projector and observers
 PROJECTION_BEHIND = _define(

@@ -11,7 +11,7 @@ from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from tidelog.client.errors import BatchTooLarge, ClientClosed, CommandRefused, ReplyTimeout
+from tidelog.client.errors import BatchTooLarge, ClientClosed, CommandRefused, ProjectionBehind, ReplyTimeout
 from tidelog.encryption import Undecryptable
 from tidelog.log.port import LogError, OutcomeUnknown, RecordTooLarge
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
@@ -107,7 +107,7 @@ def problem_of(error: Exception) -> Problem:
         return Problem(413, str(error))
     if isinstance(error, InvalidQuery):
         return Problem(404, str(error))  # the cursor in the address leads to no page
-    if isinstance(error, LogError | ProjectionError | ClientClosed | StoreUnavailable):
+    if isinstance(error, LogError | ProjectionError | ProjectionBehind | ClientClosed | StoreUnavailable):
         return Problem(503, f"{str(error).removesuffix('.')}.", headers={"Retry-After": "5"})
     number = secrets.token_hex(6)
     _logger.error("Unexpected error %s", number, exc_info=error)

@@ -52,7 +52,6 @@ class Assembly:
     app: App
     observers: SelectedObservers
     worker_settings: WorkerSettings
-    prune: bool
     metrics_enabled: bool
 
     def projector(self, probe: Probe | None = None) -> AbstractAsyncContextManager[Role]:
@@ -90,7 +89,6 @@ class Assembly:
                 app,
                 replace(self.worker_settings, max_hanging=_MAX_HANGING),
                 stop,
-                prune=self.prune,
                 metrics_enabled=self.metrics_enabled,
                 give_up=give_up,
                 limits=limits,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from tidelog.client.read_scope import waiting_readers
 from tidelog.metrics.probes import Probe
 
 
@@ -15,7 +16,7 @@ class ProcessHealth:
     Attributes:
         runs_jobs: whether the worker of this process and the engine that `running` gives it can work.
         problems: why each role cannot work, as text for people. The keys are `worker`, `engine`,
-            `projector` and `observer ID`.
+            `projector` and `observer ID`, and `reads` while handlers wait for the tables.
     """
 
     runs_jobs: bool
@@ -44,4 +45,6 @@ class RoleWatch:
     def health(self) -> ProcessHealth:
         """The problems, and whether they stop jobs."""
         problems = self.problems()
+        if waiting := waiting_readers():
+            problems["reads"] = waiting
         return ProcessHealth(problems.keys().isdisjoint({"worker", "engine"}), problems)

@@ -43,7 +43,7 @@ def follow(connection: Any) -> Transaction:
     return _SqlAlchemyTransaction(connection)
 
 
-def atomic_blocks(connection: Any) -> list[object]:
+def atomic_blocks(connection: Any) -> list[Any]:
     """The open `atomic` blocks of a Django connection, without those in which `TestCase` runs a test."""
     return [block for block in connection.atomic_blocks if not getattr(block, "_from_testcase", False)]
 

@@ -133,7 +133,7 @@ def test_any_parameter_name_is_possible() -> None:
     def odd(json: int, copy: int, self: int, _private: int, a0: int, schema: int = 6) -> None: ...
 
     signature = declared(odd).signature
-    payload = signature.encode_arguments((1, 2, 3, 4), {"a0": 5})
+    payload, _ = signature.encode_arguments((1, 2, 3, 4), {"a0": 5})
     assert payload == b'{"json":1,"copy":2,"self":3,"_private":4,"a0":5}'
     assert signature.decode_arguments(payload) == {"json": 1, "copy": 2, "self": 3, "_private": 4, "a0": 5}
 

@@ -42,6 +42,8 @@ class JobRequest(Generic[R_co]):
             since not every type can be pickled.
         store_settings: says whether the payload may be large, and where the outbox stores it.
         enqueue_hooks: the hooks of the handler's application, which the outbox runs. A copy has none.
+        complete_payload: the payload with the unset fields of its models, if it has any. The stored digest
+            of a call covers these fields.
     """
 
     wire_name: str
@@ -52,6 +54,7 @@ class JobRequest(Generic[R_co]):
     returns: Any = field(default=Any, repr=False, compare=False)
     store_settings: StoreSettings = field(default=settings_of_process, repr=False, compare=False)
     enqueue_hooks: Sequence[EnqueueHook] = field(default=(), repr=False, compare=False, kw_only=True)
+    complete_payload: bytes | None = field(default=None, repr=False, compare=False, kw_only=True)
     has_secrets: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:

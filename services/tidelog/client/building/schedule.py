@@ -41,8 +41,8 @@ class Schedule:
         job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
-        catch_up: if an engine handles a tick more than a minute late, `Skip` it, or `Coalesce` all such
-            ticks into one job.
+        catch_up: if an engine handles a tick more than a minute late, `Coalesce` all such ticks into
+            one job, or `Skip` them.
         no_overlap: skip a tick while an earlier job of the schedule has not ended.
         tags: labels and key-value pairs of the jobs, at most 32.
         retry: overrides the handler's retry policy.
@@ -65,7 +65,7 @@ class Schedule:
         payload: object = None,
         *,
         time_zone: str = "UTC",
-        catch_up: CatchUp | str = CatchUp.SKIP,
+        catch_up: CatchUp | str = CatchUp.COALESCE,
         no_overlap: bool = False,
         tags: Sequence[TagLike] = (),
         retry: Retry | None = None,

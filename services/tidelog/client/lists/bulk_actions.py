@@ -53,6 +53,8 @@ class BulkResult:
         snapshot: after a dry run, a token for the jobs that it has counted. Otherwise None.
         spared: how many jobs were left alone so as to do no harm: undos by a cancel, and older changes of a
             debounce by a requeue or a revive.
+        done_before: how many of the `refused` jobs needed nothing, since they had their copy already. If jobs
+            are named on the command line, also those that were cancelled already.
     """
 
     matched: int = 0
@@ -65,6 +67,7 @@ class BulkResult:
     newer: int = 0
     snapshot: str | None = None
     spared: int = 0
+    done_before: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,5 +184,6 @@ def add_results(
         done=total.done + len(results) - len(skipped),
         changed=total.changed + changed,
         refused=total.refused + len(skipped) - changed,
+        done_before=total.done_before + results.count(Result.DUPLICATE),
         skipped=(*total.skipped, *skipped)[:MAX_SKIPPED],
     )

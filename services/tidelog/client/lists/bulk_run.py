@@ -5,7 +5,6 @@ Most actions go through the list once. The cancel of jobs that have not ended ne
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -36,8 +35,6 @@ from tidelog_events.replies import Result
 from tidelog_events.states import TERMINAL_STATES
 from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
-
-_logger = logging.getLogger("tidelog.client.client")
 
 _CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
 _BOUNDED: Final = re.compile(r"([0-9]{1,17})~(.+)")
@@ -76,25 +73,19 @@ class BulkRun:
             )
         try:
             if self.after is None and known is None:  # otherwise an earlier call has selected the jobs
-                await self._catch_up_with_log()
+                await self.access.catch_up(with_log=True)
+            if self.after is None:
+                await self.access.catch_up()
             if self.action is CANCEL and not self.dry_run and TERMINAL_STATES.isdisjoint(self.filters.states):
                 await self._cancel(known)
             else:
                 await self._go_through(known)
+            self.access.raise_if_behind(self.action, self._total)
         except TidelogError as error:
             if not self.dry_run and (self._total.done or not isinstance(error, InvalidCommand)):
                 error.add_note(f"The {name} of {plural(self._total.done, 'other job')} is done.")
             raise
         return self._total
-
-    async def _catch_up_with_log(self) -> None:
-        access = self.access
-        if not await access.reads.catch_up_with_log(access.partition, access.timeout):
-            _logger.warning(
-                "This %s may miss the newest jobs, because Postgres could not catch up with the log. Run "
-                "`tidelog doctor`, and repeat it when Postgres is current.",
-                self.action.name,
-            )
 
     def _report(self, total: BulkResult) -> None:
         self._total = total
@@ -102,8 +93,6 @@ class BulkRun:
             self.on_progress(total)
 
     async def _cancel(self, known: BulkSnapshot | None) -> None:
-        if self.after is None:
-            await self.access.catch_up()
         cancellation = Cancellation(self.access, self.filters, self.actor, self._prefix)
         if self.after is not None and self.after.startswith(CURSOR_MARK):
             cancellation.resume(self.after, known)

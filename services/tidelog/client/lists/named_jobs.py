@@ -17,16 +17,19 @@ from tidelog.client.reading import ReadModel
 from tidelog.client.rerun import rerun_all
 from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId
+from tidelog_events.states import JobState
 from tidelog_postgres.paging import MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 
 async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> AsyncIterator[BulkResult]:
     """Cancel jobs, each before those that it waits for. Yields the result so far."""
+    await access.catch_up(with_log=True)
     total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
     jobs = await _read(model, job_ids)
     live = {job.job_id: job for state in STATE_ORDER for job in jobs if job.state is state}
     named, waiters = {*job_ids}, await model.waiters(live, only_callers=False)
+    refused: list[JobId] = []
     for wave in in_waves([*live, *job_ids], waiters, live):
         if not (ids := [job_id for job_id in wave if job_id in named]):
             continue
@@ -36,13 +39,22 @@ async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> 
         ]
         replies = await access.dispatcher.execute_all(Cancel.TYPE, commands, access.timeout)
         total = add_results(total, CANCEL, ids, [reply.result for reply in replies])
+        refused += (
+            job_id for job_id, reply in zip(ids, replies, strict=True) if reply.result not in CANCEL.done
+        )
         yield total
+    if refused and await access.catch_up():
+        states = [job.state for job in await _read(model, refused)]
+        total = replace(total, done_before=states.count(JobState.CANCELLED))
+        yield total
+    access.raise_if_behind(CANCEL, total)
 
 
 async def rerun_named(
     access: ListAccess, job_ids: list[JobId], actor: str, generation: int | None, *, dry_run: bool
 ) -> AsyncIterator[BulkResult]:
     """Copy jobs in the order of their enqueues. Yields the result so far."""
+    await access.catch_up(with_log=True)
     total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
     places = {job.job_id: job.enqueue_sequence for job in await _read(model, job_ids)}
     for ids in _pages(sorted(job_ids, key=lambda job_id: places.get(job_id, 0))):
@@ -58,7 +70,9 @@ async def rerun_named(
             timeout=access.timeout,
         )
         total = add_results(total, RERUN, ids, results)
-        yield replace(total, done=0) if dry_run else total
+        total = replace(total, done=0) if dry_run else total
+        yield total
+    access.raise_if_behind(RERUN, total)
 
 
 async def _read(model: ReadModel, job_ids: list[JobId]) -> list[JobSummary]:

@@ -18,6 +18,7 @@ from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCursor, JobPurged, WaitTimeout
 from tidelog.client.following import Emitted, FollowCursor, JobStatus, ShownSteps, Withdrawn
 from tidelog.client.methods.base import ClientBase, check_job_type, partition_of_job
+from tidelog.client.reading import CATCH_UP_SECONDS
 from tidelog.values.envelope import Envelope, Place
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.identity import JobId, queue_of
@@ -89,6 +90,7 @@ class _Follower:
         self._handler = handler
         self._emits = None if handler is None else handler.emits
         self._timeout = timeout
+        self._reads = client.reads.for_call(timeout)
         self._after = after  # None once the rows have reached the reader's cursor
         self._cursor = FollowCursor(-1, 0)
         self._shown = ShownSteps()
@@ -98,11 +100,12 @@ class _Follower:
 
     async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
         """Yield the updates for each page of rows, and the status whenever the reader has all rows."""
-        reads = self._client.reads
+        reads = self._reads
         partition = partition_of_job(self._client, self._job_id)
-        deadline = reads.seconds() + self._timeout
         # Without catching up, a job that was just requeued or replaced would still look ended.
-        is_current = await reads.catch_up_with_log(partition, await reads.catch_up(partition, self._timeout))
+        left = await reads.catch_up(partition, self._timeout)
+        deadline = reads.seconds() + left
+        await reads.catch_up_with_log(partition, max(deadline - reads.seconds(), CATCH_UP_SECONDS))
         job, news = await self._first_news(max(0.0, deadline - reads.seconds()))
         key = Envelope.of_payload(job.payload or b"")
         self._last_update_at = reads.seconds()
@@ -115,7 +118,7 @@ class _Follower:
                     yield update
             if not news.has_more:
                 if self._after is not None:
-                    self._check_cursor_may_come(self._after, job, deadline, is_current=is_current)
+                    self._check_cursor_may_come(self._after, job, deadline)
                 elif job.state.is_terminal and not self._is_behind_values(job):
                     break
                 elif (status := self._status_if_due(job, keep_alive)) is not None:
@@ -138,12 +141,10 @@ class _Follower:
             with suppress(StoreUnavailable):
                 await self._client.codec.key_of(key)  # raises after an erasure
 
-    def _check_cursor_may_come(
-        self, after: FollowCursor, job: FollowedJob, deadline: float, *, is_current: bool
-    ) -> None:
+    def _check_cursor_may_come(self, after: FollowCursor, job: FollowedJob, deadline: float) -> None:
         """No row so far is that of the reader's cursor. Raises `InvalidCursor` unless waiting may help."""
         # A replica may not have the cursor's row yet.
-        may_come = self._cursor < after and not (is_current and job.state.is_terminal)
+        may_come = self._cursor < after and not job.state.is_terminal
         if not may_come or self._client.reads.seconds() >= deadline:
             raise InvalidCursor(f"The cursor is not one of {self._job_id}. Follow it from the start.")
 
@@ -164,7 +165,7 @@ class _Follower:
 
     async def _first_news(self, seconds: float) -> tuple[FollowedJob, JobNews]:
         job_id = self._job_id
-        news = await (await self._client.reads.model()).news(self._place(None), timeout=seconds)
+        news = await (await self._reads.model()).news(self._place(None), timeout=seconds)
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
         if self._handler is not None:
@@ -176,7 +177,7 @@ class _Follower:
         """Wait for news. After `seconds` or earlier, return the same job without parts."""
         # No row has the sequence -1, so a follower with further pages gets an answer at once.
         place = self._place(-1 if last.has_more else job.sequence)
-        news, model = None, await self._client.reads.model()
+        news, model = None, await self._reads.model()
         try:
             news = await model.news(place, timeout=max(0.001, min(seconds, _CHECK_SECONDS)))
             self._gives_up_at = inf

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from copy import copy
@@ -12,7 +13,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 
 from tidelog.client.blocking import returns_output
-from tidelog.client.building.checking import check_job_id, deadline_after
+from tidelog.client.building.checking import check_job_id
 from tidelog.client.building.enqueue_hooks import runs_hooks
 from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, JobRequest, OutputT
 from tidelog.client.building.newjob import JobOptions, NewJob
@@ -28,13 +29,14 @@ from tidelog.client.errors import (
 )
 from tidelog.client.methods.base import check_job_type
 from tidelog.client.methods.enqueueing import EnqueueMethods
+from tidelog.client.reading import CATCH_UP_SECONDS
 from tidelog.client.sending.many import submit_one
 from tidelog.client.watching import EndWatch
 from tidelog.log.port import LogError
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import JobResult, guarded, raise_error
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import JobId, queue_of
+from tidelog_events.identity import JobId, Partition, queue_of
 from tidelog_events.jsontext import NULL, JsonBytes, loads
 from tidelog_events.record import JobRecord
 from tidelog_events.sealing import command_id_for, unseal
@@ -54,9 +56,9 @@ _LATE_SECONDS: Final = 4.0
 _QUICK_POLLS: Final = 0.1
 """The seconds for which `wait` asks only Postgres. It polls so often then that a watch gains nothing."""
 _SUSPICION: Final = 1.0
-"""After so many seconds, a handler that waits for a parent checks whether that was purged."""
+"""After so many seconds, a waiting handler checks whether the tables are behind, or its parent was purged."""
 _LONG_WAIT: Final = 3.0
-"""The seconds after which `result` counts as a wait. A stalled projector alone delays a read by two."""
+"""The seconds after which `result` counts as a wait."""
 _MAX_WATCHING_WAITS: Final = 100
 """Further calls of `wait` only take part in the shared poll, which costs no task and no command."""
 
@@ -206,11 +208,11 @@ class ResultMethods(EnqueueMethods):
 
     async def _wait(self, known: JobId, timeout: float, dependent: JobId | None = None) -> JobRecord:
         """As `wait`. If the job is a parent of `dependent`, and was purged, it raises `ParentPurged`."""
-        deadline = deadline_after(timeout)
+        deadline = self._deadline(timeout)
         if self._on_wait is not None:
             self._on_wait()
         # Without catching up, a job that this client has just requeued would still look ended.
-        left = await self.reads.catch_up(self._partition_of(known), timeout)
+        left = await self.reads.for_call(timeout).catch_up(self._partition_of(known), timeout)
         poll = partial(self._ended_row, known, timeout, dependent=dependent)
         # A client that has only read so far may lack the right to send commands.
         if not self.reads.has_written(self._partition_of(known)) or self._waits >= _MAX_WATCHING_WAITS:
@@ -230,33 +232,32 @@ class ResultMethods(EnqueueMethods):
         self, job_id: JobId, timeout: float, left: float, dependent: JobId | None = None
     ) -> JobRecord:
         """Poll Postgres for the seconds that are `left` of the `timeout`."""
-        model, deadline = await self.reads.model(), self.reads.seconds() + left
-        ended = await model.wait_terminal(
-            job_id, timeout=left if dependent is None else min(left, _SUSPICION)
-        )
-        if ended is None and dependent is not None:
-            if await self._is_purged_parent(job_id, dependent, deadline):
-                raise ParentPurged(job_id)
-            ended = await model.wait_terminal(job_id, timeout=deadline - self.reads.seconds())
-        if ended is not None and ended.state is not JobState.SUCCEEDED and self.reads.lags:
-            # Another process may just have requeued or replaced the job.
-            await self.reads.catch_up_with_log(self._partition_of(job_id), deadline - self.reads.seconds())
-            ended = await model.wait_terminal(job_id, timeout=deadline - self.reads.seconds())
+        reads, partition = self.reads.for_call(timeout), self._partition_of(job_id)
+        model, deadline = await reads.model(), reads.seconds() + left
+
+        async def catch_up(partition: Partition) -> None:
+            await reads.catch_up_with_log(partition, max(deadline - reads.seconds(), CATCH_UP_SECONDS))
+
+        checks_early = reads.is_patient or dependent is not None
+        ended = await model.wait_terminal(job_id, timeout=min(left, _SUSPICION) if checks_early else left)
+        if ended is None and checks_early:
+            left = deadline - reads.seconds()
+            await catch_up(partition)
+            if dependent is not None and await model.job(job_id) is None:
+                await catch_up(self._partition_of(dependent))
+                # A parent existed before its dependent. So if current tables lack it, it was purged.
+                if await model.depends_on(dependent, job_id):
+                    raise ParentPurged(job_id)
+            left = left if reads.is_patient else deadline - reads.seconds()
+            ended = await model.wait_terminal(job_id, timeout=left)
+        # A failed job may just have been requeued or replaced, and the tables may lack the end of another.
+        is_doubtful = reads.is_patient if ended is None else ended.state is not JobState.SUCCEEDED
+        if is_doubtful and reads.lags:
+            await catch_up(partition)
+            ended = await model.wait_terminal(job_id, timeout=deadline - reads.seconds())
         if ended is not None:
             return ended
         raise WaitTimeout(job_id, timeout, await model.job(job_id))
-
-    async def _is_purged_parent(self, job_id: JobId, dependent: JobId, deadline: float) -> bool:
-        """A parent existed before its dependent. So if current tables lack it, it was purged."""
-        model = await self.reads.model()
-        if await model.job(job_id) is not None:
-            return False
-        for each in (job_id, dependent):
-            if not await self.reads.catch_up_with_log(
-                self._partition_of(each), deadline - self.reads.seconds()
-            ):
-                return False
-        return await model.job(job_id) is None and await model.depends_on(dependent, job_id)
 
     @asynccontextmanager
     async def _decoding_late_job(self) -> AsyncIterator[None]:
@@ -275,6 +276,7 @@ class ResultMethods(EnqueueMethods):
         self, watch: EndWatch, wire_name: str | None, returns: OutputType, limit: float | None = None
     ) -> Any:
         """`limit` bounds the wait for the job and for Postgres. Downloads have a limit of their own."""
+        deadline = math.inf if self.reads.for_call(watch.timeout).is_patient else watch.deadline
         try:
             async with self._decoding_late_job(), asyncio.timeout(limit):
                 ended = await self._result_of(watch, wire_name)
@@ -284,15 +286,15 @@ class ResultMethods(EnqueueMethods):
             check_job_type(ended.job_id, ended.wire_name, wire_name)
         if ended.state is not JobState.SUCCEEDED:
             raise JobFailed(ended.job_id, ended.state, ended.terminal_cause)
-        ended = await self._decrypted(ended, lambda row: row, otherwise=raise_error, deadline=watch.deadline)
+        ended = await self._decrypted(ended, lambda row: row, otherwise=raise_error, deadline=deadline)
         return returns.restore(ended.job_id, bytes(ended.output))
 
     async def _result_of(self, watch: EndWatch, wire_name: str | None) -> JobResult:
         """How a job has ended: from the sealed reply of the engine, or else from Postgres."""
-        job_id = watch.job_id
+        job_id, reads = watch.job_id, self.reads.for_call(watch.timeout)
 
         async def poll(left: float) -> JobRecord:
-            left = await self.reads.catch_up(self._partition_of(job_id), left)
+            left = await reads.catch_up(self._partition_of(job_id), left)
             return await self._ended_row(job_id, watch.timeout, left)
 
         ended = await (watch.reply_or(poll, after=_HEAD_START) if self.reads.lags else poll(watch.timeout))
@@ -306,7 +308,7 @@ class ResultMethods(EnqueueMethods):
         )
         if text and wire_name:
             return _unsealed(job_id, wire_name, ended.state, text)
-        row = await (await self.reads.current(ended.partition, watch.seconds_left)).job(job_id)
+        row = await (await reads.current(ended.partition, watch.seconds_left)).job(job_id)
         if row is None:
             raise JobPurged(job_id)
         return derive(JobResult, row if row.state.is_terminal else await poll(watch.seconds_left))

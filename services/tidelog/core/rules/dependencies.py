@@ -35,6 +35,7 @@ from tidelog.core.state.entities import Job, PendingEnqueue, RemoteDependent
 from tidelog.core.state.gates import MEMBERS, PARENTS, fails, failure_cause, opens, waits
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Micros, later
 from tidelog_events.specs import BatchCounts
@@ -174,6 +175,8 @@ def _resolve(
 def _count_member(decision: Decision, member: Job) -> Job | None:
     """Count an ended member, unless its batch has ended already. Returns the batch if it was counted."""
     batch = decision.state.jobs.batch_of(member)
+    if batch is not None and (failure := decision.state.retained.failure_of(member)) is not None:
+        decision.keep(batch, failure)  # a repaired member's follow-ups join it
     if batch is None or batch.state is not JobState.AWAITING_PARENT or member.last_end >= batch.revived_at:
         return None
     if batch.batch is None:
@@ -290,10 +293,16 @@ def reply_to_link(decision: Decision, dependent: RemoteDependent, parent: Job | 
 
 def set_deadline(decision: Decision, pending: PendingEnqueue) -> None:
     """Limit how long dependents wait for a pending enqueue. The time counts from the first dependent."""
-    if pending.deadline is None:
+    if pending.deadline is None and not _is_named_in_workflow(pending):
         pending.deadline = later(decision.now, _PENDING_TIMEOUT)
         decision.state.deadlines[pending.job_id] = pending.deadline
     decision.state.pending.changed[pending.job_id] = None
+
+
+def _is_named_in_workflow(pending: PendingEnqueue) -> bool:
+    """Whether the job has an id as `Workflow` gives it. Such jobs form no cycle, so they need no limit."""
+    workflow_id = pending.command.workflow_id if isinstance(pending.command, Enqueue) else None
+    return workflow_id is not None and pending.job_id.partition("/")[2].startswith(f"{workflow_id}:")
 
 
 def _notify_remote_dependent(

@@ -80,8 +80,8 @@ def _replace_keeper(decision: Decision, job: Job, expired: Keeper, renewed: Keep
 def _consult(state: PartitionState, question: AskKeeper) -> Keeper | AskKeeper | None:
     """The keeper as it is now, None if it no longer keeps anything, or the question for another partition.
 
-    A cancelled child whose own retention time is over passes the question on to its caller, which can
-    requeue it.
+    A failed or cancelled child whose own retention time is over passes the question on to its caller, which
+    can requeue it.
     """
     while state.owns(question.about.job_id):
         job = state.jobs.find(question.about.job_id, question.about.sequence)

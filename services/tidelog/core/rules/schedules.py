@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain, count
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
@@ -63,6 +63,9 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
     An unchanged definition writes nothing, because workers put their schedules at every start.
     """
     existing = decision.state.schedules.get(command.schedule_id)
+    if existing is not None and existing.declared_by and command.actor not in existing.declared_by:
+        existing.declared_by = {}  # it is a client's now, unless a worker declares it again
+        decision.state.schedules.changed[command.schedule_id] = None
     retry, is_pinned = stored_retry(command.retry)
     command = replace(command, retry=retry)
     if existing is not None and existing.error is None and _is_same(existing, command):
@@ -100,7 +103,8 @@ def _is_same(schedule: ScheduleRecord, command: PutSchedule) -> bool:
     return all(getattr(schedule, name) == getattr(command, name) for name in ScheduleSpec.__struct_fields__)
 
 
-_EVENTS: Final[dict[type, type[ScheduleRemoved | SchedulePaused | ScheduleResumed]]] = {
+_Change: TypeAlias = type[ScheduleRemoved | SchedulePaused | ScheduleResumed]
+_EVENTS: Final[dict[type, _Change]] = {
     RemoveSchedule: ScheduleRemoved,
     PauseSchedule: SchedulePaused,
     ResumeSchedule: ScheduleResumed,
@@ -108,20 +112,19 @@ _EVENTS: Final[dict[type, type[ScheduleRemoved | SchedulePaused | ScheduleResume
 
 
 def change_schedule(decision: Decision, command: RemoveSchedule | PauseSchedule | ResumeSchedule) -> None:
-    """Remove, pause or resume a schedule. Its due ticks are handled first, and its jobs stay."""
+    """Remove, pause or resume a schedule. Its jobs stay."""
     if command.schedule_id not in decision.state.schedules:
         decision.reply(command, Result.SCHEDULE_NOT_FOUND)
         return
-    _tick_if_due(decision, command.schedule_id)
-    decision.emit(
-        _EVENTS[type(command)](
-            **decision.event_fields(),
-            actor=command.actor,
-            schedule_id=command.schedule_id,
-            queue=queue_of(command.schedule_id),
-        )
-    )
+    emit_change(decision, _EVENTS[type(command)], command.schedule_id, command.actor)
     decision.reply(command, Result.OK)
+
+
+def emit_change(decision: Decision, cls: _Change, schedule_id: ScheduleId, actor: str | None) -> None:
+    """Handle the due ticks of a schedule, and then remove, pause or resume it."""
+    _tick_if_due(decision, schedule_id)
+    fields = decision.event_fields()
+    decision.emit(cls(**fields, actor=actor, schedule_id=schedule_id, queue=queue_of(schedule_id)))
 
 
 def trigger_schedule(decision: Decision, command: TriggerSchedule) -> None:

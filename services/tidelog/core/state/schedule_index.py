@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from tidelog.core.state.declarers import Declarers
 from tidelog.core.state.timers import Timers
 from tidelog_events.cron import BUNDLED, Cron, ZoneDatabase, read_cron
-from tidelog_events.identity import JobId, ScheduleId
+from tidelog_events.identity import JobId, ScheduleId, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.schedule_record import ScheduleRecord
 
@@ -21,9 +22,12 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
         pinned_retry: whether the last `put_schedule` named the default policy explicitly, so that its jobs
             keep that policy. Only the events of the jobs show this: the definition's `retry` is the same
             either way.
+        declared_by: the applications whose code declares it, each with its workers that are not known to be
+            gone. Empty for the schedule of a client.
     """
 
     pinned_retry: bool = False
+    declared_by: dict[str, list[WorkerId]] = {}  # noqa: RUF012  msgspec copies it
 
 
 def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:
@@ -41,12 +45,14 @@ class ScheduleIndex:
             upgrade it differs from `zones.release` until all are recomputed.
         live: the number of jobs that have not ended, by schedule. Removed schedules are included.
         timers: when each schedule is due next.
+        declarers: the workers of each application that has declared its schedules since the takeover.
     """
 
     zones: ZoneDatabase = BUNDLED
     release: str | None = BUNDLED.release
     live: dict[ScheduleId, int] = field(default_factory=dict)
     timers: Timers[ScheduleId] = field(default_factory=Timers)
+    declarers: dict[str, Declarers] = field(default_factory=dict, compare=False)
 
     @property
     def is_outdated(self) -> bool:

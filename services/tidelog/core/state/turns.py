@@ -240,7 +240,8 @@ class Turns:
         lane = self._lanes[key]
         lane.turn = None
         job = self._jobs[heappop(lane.due)[2]]
-        if job.deadline is not None:  # if it is overdue, it is passed over, and no `count` marks the lane
+        # If it is overdue or held back, it is passed over, and no `count` marks the lane.
+        if job.deadline is not None or job.unique_key is not None:
             self._changed[key] = lane
         return job
 

@@ -120,6 +120,13 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         yield from waiting(diagnostics, job, job.wait, snapshot.now)
     elif not is_due:
         yield _not_due(snapshot, job)
+    if diagnostics.replaced is not None:
+        yield Reason(
+            ReasonCode.AWAITING_REPLACED,
+            f"It waits until {diagnostics.replaced}, which has the same unique key, has ended its attempt or "
+            f"its undos. For details: {suggest('why', diagnostics.replaced)}.",
+            {"unique_key": job.unique_key, "job_id": diagnostics.replaced},
+        )
     limit = None if queue is None else queue.concurrency_limit
     is_full = is_due and limit is not None and diagnostics.leased >= limit
     if is_full and queue is not None:
@@ -130,7 +137,7 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     without_worker = [] if snapshot.held else list(_without_worker(snapshot, job))
     yield from without_worker
     is_blocked = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING} or (
-        job.paused or (queue and queue.paused)
+        job.paused or (queue and queue.paused) or diagnostics.replaced is not None
     )
     if is_due and not is_full and not without_worker and not is_blocked and not snapshot.held:
         yield _soon(snapshot, job)
@@ -347,6 +354,8 @@ def _leased(snapshot: Evidence, job: JobRecord) -> Reason:
         sentence = f"Running{since} on worker {owner} (attempt {job.attempt}). Last heartbeat: {seen}."
         if steps := [each.name for each in diagnostics.operations if each.state is OperationState.RUNNING]:
             sentence += f" It is in the step {first_few([repr(plain(name)) for name in steps])}."
+        if job.progress is not None and job.progress.message:
+            sentence += f" Its progress says: {plain(job.progress.message)!r}."
         if now - (diagnostics.leased_at or now) > _LONG_SECONDS * SECOND:
             sentence += (
                 " If it makes no progress, an async handler of this worker may block the event loop, for "
@@ -413,6 +422,7 @@ def _projection_behind(snapshot: Evidence) -> Iterator[Reason]:
     yield Reason(
         ReasonCode.PROJECTION_BEHIND,
         f"This answer may be outdated: Postgres is {plural(lag.events, 'event')} behind the log in partition "
-        f"{lag.partition}{age}. Check that `tidelog projector` runs.",
+        f"{lag.partition}{age}. A handler that reads jobs waits until Postgres has caught up, and holds its "
+        "slot meanwhile. Check that `tidelog projector` runs.",
         {"partition": lag.partition, "events": lag.events, "oldest": optional(lag.oldest)},
     )

@@ -105,7 +105,7 @@ class StepOperation(StrictOperation):
         self, attempt: StrictAttempt, step: Step, function: Callable[..., Any], call: BoundCall
     ) -> None:
         super().__init__(attempt, step.name, "ctx.step")
-        self._step, self._function, self._call = step, function, call
+        self._step, self._call = step, call
         self._returns = self.records.type_of(self.name, return_type, function)
         self._cancellable: asyncio.Task[Any] | None = None
         self.is_async = inspect.iscoroutinefunction(function)
@@ -227,7 +227,7 @@ class StepOperation(StrictOperation):
         await self.attempt.record(name, text, marks=self.marks, step=self.name)
 
     def _encode(self, value: object) -> JsonBytes:
-        return self.records.encode(self.name, self._returns, self._function, value)
+        return self.records.encode(self.name, self._returns, value)
 
     async def _try(self) -> object:
         value = self._call() if self.is_async else await self.attempt.host.call_in_thread(self._call)

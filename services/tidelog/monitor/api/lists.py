@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from inspect import signature
@@ -18,7 +18,7 @@ from tidelog.admin.views import ActivityView, QueueView
 from tidelog.client.building.checking import check_queue
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_actions import ACTIONS, RERUN, BulkAction, BulkResult
-from tidelog.client.lists.job_query import matching_tags, read_filters
+from tidelog.client.lists.job_query import read_filters
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
 from tidelog.core.state.limits import demand, estimate_tokens
@@ -41,8 +41,9 @@ from tidelog.util.clock import wall_clock
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant, to_datetime
+from tidelog_events.spellings import matching_tags
 from tidelog_events.states import JobState
-from tidelog_events.wire import Tag, to_wire
+from tidelog_events.wire import to_wire
 from tidelog_events.workflow_record import WorkflowRecord
 from tidelog_postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read import audit, jobs, payloads, queues, upcoming
@@ -106,14 +107,14 @@ def _page_response(
 # --- Jobs
 
 
-def _tags(texts: Iterable[str]) -> list[Tag]:
-    """The tags that the filter `tag` stands for. Each becomes a condition of the query."""
-    tags: list[Tag] = []
-    for text in texts:
-        tags += matching_tags(text)
-        if len(tags) > _MAX_TAGS:
-            raise InvalidCommand("tag", f"tag matches more than {_MAX_TAGS} labels and pairs")
-    return tags
+def _few(name: str, texts: list[str] | None) -> list[str] | None:
+    """Each label and pair that a filter of tags stands for becomes a condition of the query."""
+    if sum(len(matching_tags(text)) for text in texts or ()) > _MAX_TAGS:
+        raise InvalidCommand(name, f"{name} matches more than {_MAX_TAGS} labels and pairs")
+    return texts or None
+
+
+_TagTexts: TypeAlias = list[Annotated[str, Field(max_length=2 * MAX_TAG_CHARS + 1)]] | None
 
 
 def job_filter(
@@ -121,9 +122,9 @@ def job_filter(
     queue: QueueFilter = None,
     wire_name: str | None = None,
     tag: Annotated[
-        list[Annotated[str, Field(max_length=2 * MAX_TAG_CHARS + 1)]] | None,
-        Query(description="`label` or `key=value`. Can be repeated."),
+        _TagTexts, Query(description="`label` or `key=value`. If it is repeated, jobs must have all of them.")
     ] = None,
+    any_tag: Annotated[_TagTexts, Query(description="Like `tag`, but one of them is enough.")] = None,
     workflow_id: str | None = None,
     member_of: str | None = None,
     schedule_id: str | None = None,
@@ -141,7 +142,8 @@ def job_filter(
         states=state or (),
         queue=queue,
         wire_name=wire_name,
-        tags=_tags(tag or ()),
+        tags=_few("tag", tag),
+        any_tags=_few("any_tag", any_tag),
         workflow_id=workflow_id,
         member_of=member_of,
         schedule_id=schedule_id,
@@ -157,7 +159,10 @@ def job_filter(
 def refuse_repeated_filters(request: Request, *others: str) -> None:
     """Raise `Problem` if a filter for one value has several. Only the last one would count."""
     for name in (*signature(job_filter).parameters, *others):
-        if name not in {"state", "tag", "order"} and len(set(request.query_params.getlist(name))) > 1:
+        if (
+            name not in {"state", "tag", "any_tag", "order"}
+            and len(set(request.query_params.getlist(name))) > 1
+        ):
             raise Problem(422, f"The filter `{name}` has several values, so nothing was done. Give it one.")
 
 

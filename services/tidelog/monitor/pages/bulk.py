@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
-from tidelog.client.errors import InvalidCommand
+from tidelog.client.errors import InvalidCommand, ProjectionBehind
 from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, BulkResult, narrow
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
@@ -202,6 +202,8 @@ async def _continue(page: Page, bulk: BulkAction) -> Response:
         except InvalidCommand:
             raise
         except TidelogError as failure:  # the user can continue
+            if isinstance(failure, ProjectionBehind) and failure.result is not None:
+                progress = progress.plus(failure.result)
             error = str(failure)
             is_running = False
         else:

@@ -37,6 +37,7 @@ FILTERS: Final = {
     "queue": "queue",
     "wire_name": "type",
     "tag": "tag",
+    "any_tag": "one of the tags",
     "schedule_id": "schedule",
     "workflow_id": "workflow",
     "member_of": "batch",
@@ -62,7 +63,8 @@ def read_filter(query: QueryParams) -> JobFilter:
     except ValueError as error:
         raise Problem(422, f"The filter `state` is wrong: {error}.") from None
     others: dict[str, Any] = {name: query[name] for name in FILTERS if query.get(name)}
-    return job_filter(**{**others, "state": states, "tag": [tag for tag in query.getlist("tag") if tag]})
+    tags = {name: [tag for tag in query.getlist(name) if tag] for name in ("tag", "any_tag")}
+    return job_filter(**{**others, **tags, "state": states})
 
 
 def selected(query: QueryParams, now: Instant) -> JobFilter:
@@ -79,7 +81,8 @@ def read_tab(query: QueryParams) -> JobTab:
 async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     """What to call each filter in the address, and its values."""
     query = page.request.query_params
-    found = {name: (label, query.getlist(name)) for name, label in FILTERS.items() if query.get(name)}
+    given = {name: list(filter(None, query.getlist(name))) for name in FILTERS}
+    found = {name: (FILTERS[name], values) for name, values in given.items() if values}
     if "failure_group" in found:
         projection = await page.connections.projection()
         reason = await projection.read(failures.reason, query["failure_group"], query.get("queue") or None)

@@ -9,14 +9,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidelog.client.freshness import ReadScope
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
 from tidelog.log.topics import Topics, letters_partition
 from tidelog.observer.context import FindJob, ObserverContext, decrypting
 from tidelog.observer.dead_letters import DeadLetter
 from tidelog.observer.definition import ObserverDefinition
-from tidelog.roles.observer.handlers import Handlers, Refusal
+from tidelog.roles.observer.handlers import DeliveryReads, Handlers, Refusal
 from tidelog.util.clock import Backoff, Clock, pause, wall_clock
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import redacted
@@ -104,10 +103,13 @@ class Deliveries:
                 loop=loop,
             )
             since = read_at if tries == 1 and read_at is not None else time.monotonic()
-            failure = await self.handlers.run(context, ReadScope(since))
+            reads = DeliveryReads(since, stop)
+            failure = await self.handlers.run(context, reads)
             if failure is None:
                 self.counters.delivered += 1
                 return True
+            if reads.was_interrupted:  # the next owner of the partition gets the event
+                break
             self.counters.failed_tries += 1
             key = context.idempotency_key
             if definition.retry.is_exhausted(tries):

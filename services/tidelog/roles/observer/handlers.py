@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -16,7 +17,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from tidelog.client.freshness import ReadScope, read_scope
+from tidelog.client.read_scope import ReadScope, read_scope
 from tidelog.handler.failure import FailureText, failure_text
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
@@ -49,6 +50,45 @@ class SharedLoop:
     state: object = None
 
 
+class DeliveryReads(ReadScope):
+    """The reads of one try of an observer. `stop` is set when the observer gives its partition up."""
+
+    def __init__(self, since: float, stop: asyncio.Event) -> None:
+        super().__init__(since)
+        self._stop = stop
+        self._waited = 0.0
+        self._waits_since: float | None = None
+        self.was_interrupted = False
+        """Whether a waiting read has raised because of the stop."""
+
+    @property
+    def waited(self) -> float:
+        """For how many seconds its reads have waited for the tables so far."""
+        since = self._waits_since
+        return self._waited + (0.0 if since is None else time.monotonic() - since)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a read waits for the tables now."""
+        return self._waits_since is not None
+
+    def should_stop(self) -> bool:
+        self.was_interrupted = self._stop.is_set()
+        return self.was_interrupted
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        self._waited = self.waited
+        self._waits_since = time.monotonic() if is_waiting else None
+
+
+def _seconds_left(timeout_at: float, reads: DeliveryReads | None) -> float:
+    """How long to wait before the timeout is checked again."""
+    if reads is None:
+        return timeout_at - time.monotonic()
+    left = timeout_at + reads.waited - time.monotonic()
+    return max(left, _CHECK_SECONDS) if reads.is_waiting else left
+
+
 class Handlers:
     """Calls the handler of one observer. Several partitions may call it at the same time.
 
@@ -69,11 +109,12 @@ class Handlers:
         self._loop: _HandlerTasks | None = None
         self._hanging: set[Outcome] = set()
 
-    async def run(self, context: ObserverContext, scope: ReadScope | None = None) -> FailureText | None:
+    async def run(self, context: ObserverContext, scope: DeliveryReads | None = None) -> FailureText | None:
         """Call the handler once. Returns the failure, or None if it returned.
 
         After the timeout, an async handler is cancelled. If it still does not end, it is abandoned, and so is
-        a plain function. The same happens if this call is cancelled. `scope` applies to the handler's reads.
+        a plain function. The same happens if this call is cancelled. `scope` applies to the handler's reads,
+        and the time in which they wait for the tables does not count.
         """
         await self._wait_for_hanging()
         outcome: Outcome = Future()
@@ -89,7 +130,9 @@ class Handlers:
             self._threads.submit(lambda: outcome.set_result(_call(self._definition, context, scope)))
         ended = asyncio.wrap_future(outcome)
         try:
-            await asyncio.wait([ended], timeout=self._definition.timeout)
+            timeout_at = time.monotonic() + self._definition.timeout
+            while not ended.done() and (left := _seconds_left(timeout_at, scope)) > 0:
+                await asyncio.wait([ended], timeout=left)
             if ended.done():
                 return ended.result()
             if loop is not None:

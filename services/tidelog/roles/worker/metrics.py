@@ -32,6 +32,8 @@ class WorkerMetrics:
         gauge(definitions.SLOTS).set(slots)
         self._running = gauge(definitions.RUNNING)
         self._running.set(0)
+        self.waiting_readers = gauge(definitions.WAITING_READERS)
+        self.waiting_readers.set(0)
         self._run = Limited(histogram(definitions.RUN), MAX_HISTOGRAMS)
         self._failures = Limited(counter(definitions.FAILURES), _MAX_FAILURES)
         self._failed_tries = Limited(counter(definitions.STEP_FAILURES), _MAX_FAILURES)

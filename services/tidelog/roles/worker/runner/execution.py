@@ -112,7 +112,8 @@ class HandlerRun:
     """One attempt. `lock` guards `has_begun` and `stop`, since a stop may come while the handler starts.
 
     `redact` is for logs and for the `error` of a failure, which are never encrypted. An attempt without
-    encryption and large values has no `codec` until it needs one.
+    encryption and large values has no `codec` until it needs one. Its timeout runs until `timeout_at` on the
+    monotonic clock, or has `timeout_left` seconds while it `waits_for_tables`.
     """
 
     key: LeaseKey
@@ -127,6 +128,9 @@ class HandlerRun:
     has_begun: bool = False
     began: Instant | None = None
     began_at: float = 0.0
+    timeout_at: float | None = None
+    timeout_left: float | None = None
+    waits_for_tables: bool = False
     stop: StopReason | None = None
     task: asyncio.Task[None] | None = None
     on_stop: Callable[[], None] | None = None

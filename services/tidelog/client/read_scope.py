@@ -1,0 +1,116 @@
+"""The reads of a handler or an observer wait for the tables, however long these are behind or away.
+
+Failing instead would use up attempts and repeat the handler's work, for a fault that is not the job's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Final, TypeVar
+
+from tidelog.client.errors import ProjectionBehind
+from tidelog.log.port import LogUnavailable
+from tidelog.util.clock import Backoff, Reminder
+from tidelog.util.formatting import plural
+from tidelog_postgres.errors import InvalidAddress, ProjectionUnavailable, QueryTimeout
+
+T = TypeVar("T")
+
+_logger: Final = logging.getLogger("tidelog.client.client")
+
+TRY_SECONDS: Final = 1.0
+"""The timeout of each try of a read. Between its tries, a read notices that its handler should stop."""
+_SLOW_SECONDS: Final = 0.25
+"""A read that takes longer counts as waiting."""
+_PROBLEM_SECONDS: Final = 5.0
+"""Operators are told of a longer wait. A projector that is replaced in a deploy is back by then."""
+
+_lock: Final = threading.Lock()
+_reminder: Final = Reminder()
+_problems: Final[dict[ReadScope, str]] = {}
+
+
+class ReadScope:
+    """An attempt of a handler, or a delivery to an observer. Its owner overrides the first three methods.
+
+    Attributes:
+        since: its reads show what the log had at this time of the monotonic clock.
+    """
+
+    _waiting = 0
+    """How many of its reads wait. They may be on different event loops."""
+
+    def __init__(self, since: float) -> None:
+        self.since = since
+
+    def should_stop(self) -> bool:
+        """Whether the handler was asked to stop. A waiting read then raises its last error."""
+        return False
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        """The first of its reads has begun to wait, or the last one has ended."""
+
+    def on_problem(self, problem: str | None) -> None:
+        """A wait is long, or has another cause now. None after the wait."""
+
+    async def patiently(self, read: Callable[[], Awaitable[T]], usual_seconds: float = 0.0) -> T:
+        """Repeat a read until the tables and the log can serve it. It may take `usual_seconds` anyway."""
+        began, is_waiting, backoff = time.monotonic(), False, None
+
+        def begin_waiting() -> None:
+            nonlocal is_waiting
+            if not is_waiting:
+                is_waiting = True
+                self._count_waiting(1)
+
+        timer = asyncio.get_running_loop().call_later(usual_seconds + _SLOW_SECONDS, begin_waiting)
+        try:
+            while True:
+                try:
+                    return await read()
+                except (ProjectionBehind, ProjectionUnavailable, LogUnavailable) as error:
+                    if isinstance(error, InvalidAddress | QueryTimeout) or self.should_stop():
+                        raise
+                    begin_waiting()
+                    if time.monotonic() - began >= _PROBLEM_SECONDS:
+                        self._report(error)
+                    if not isinstance(error, ProjectionBehind):
+                        backoff = backoff or Backoff(longest=TRY_SECONDS)
+                        await asyncio.sleep(backoff.take())
+        finally:
+            timer.cancel()
+            if is_waiting:
+                self._count_waiting(-1)
+
+    def _count_waiting(self, change: int) -> None:
+        with _lock:
+            before, self._waiting = self._waiting, self._waiting + change
+            if not self._waiting and _problems.pop(self, None) is not None:
+                self.on_problem(None)
+            if not before or not self._waiting:
+                self.on_waiting(is_waiting=not before)
+
+    def _report(self, error: Exception) -> None:
+        problem = str(error)
+        if isinstance(error, ProjectionBehind):
+            problem = "Postgres is behind the log. Check that `tidelog projector` runs."
+        with _lock:
+            if _problems.get(self) != problem:
+                _problems[self] = problem
+                self.on_problem(problem)
+        _logger.log(_reminder.log_level, "%s", waiting_readers())
+
+
+read_scope: Final[ContextVar[ReadScope | None]] = ContextVar("tidelog_read_scope", default=None)
+
+
+def waiting_readers() -> str:
+    """What the handlers and observers of this process have long been waiting for. Empty if none waits."""
+    with _lock:
+        problems = list(_problems.values())
+    return f"Waiting for the tables: {plural(len(problems), 'handler')}. {problems[-1]}" if problems else ""

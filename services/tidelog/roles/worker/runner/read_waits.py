@@ -1,0 +1,61 @@
+"""What a worker does while a handler waits for the tables: it stops the timeout, and shows the wait."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from tidelog.client.read_scope import ReadScope
+
+if TYPE_CHECKING:
+    from tidelog.roles.worker.runner.execution import HandlerRun
+
+
+class AttemptReads(ReadScope):
+    """The reads of one attempt.
+
+    Args:
+        find_run: returns the attempt, or None once it has ended.
+        pause: stops the attempt's timeout (True), or lets it continue.
+    """
+
+    def __init__(
+        self,
+        since: float,
+        find_run: Callable[[], HandlerRun | None],
+        pause: Callable[[HandlerRun, bool], None],
+    ) -> None:
+        self.since = since
+        self._find_run = find_run
+        self._pause = pause
+
+    def should_stop(self) -> bool:
+        run = self._find_run()
+        return run is None or run.stop is not None
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        if (run := self._find_run()) is not None:
+            self._pause(run, is_waiting)
+
+    def on_problem(self, problem: str | None) -> None:
+        if (run := self._find_run()) is not None:
+            run.context._show_wait(problem and f"Waits for the tables. {problem}")  # noqa: SLF001
+
+
+class ChunkReads(ReadScope):
+    """The reads of a chunk's handler, which serve all of its attempts."""
+
+    def __init__(self, members: Sequence[ReadScope]) -> None:
+        super().__init__(max(member.since for member in members))
+        self._members = members
+
+    def should_stop(self) -> bool:
+        return all(member.should_stop() for member in self._members)
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        for member in self._members:
+            member.on_waiting(is_waiting=is_waiting)
+
+    def on_problem(self, problem: str | None) -> None:
+        for member in self._members:
+            member.on_problem(problem)
