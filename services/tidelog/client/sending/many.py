@@ -19,6 +19,7 @@ from tidelog.client.errors import (
     CommandRefused,
     Conflict,
     Duplicate,
+    InvalidCommand,
     NotSent,
     PayloadTooLarge,
     TooManyParents,
@@ -144,13 +145,19 @@ async def _submit_in_order(
 
     Raises:
         UnknownParent: the jobs have a circular dependency.
+        InvalidCommand: jobs of two types have the same id.
         ValueError: two jobs have the same `command_id`.
         LogUnavailable: nothing was sent.
         ClientClosed: the client was closed. The message says whether the log may have some of them.
     """
     by_id: dict[str, NewJob] = {}
     for job in jobs:
-        by_id.setdefault(job.job_id, job)
+        if (first := by_id.setdefault(job.job_id, job)) is not job and first.wire_name != job.wire_name:
+            raise InvalidCommand(
+                "key",
+                f"jobs of the types {first.wire_name!r} and {job.wire_name!r} have the id {job.job_id}, so "
+                "nothing was sent. Put the job type into the key",
+            )
     if len({job.command_id for job in by_id.values()}) < len(by_id):
         raise ValueError("two jobs have the same command_id; omit it for a random one")
     in_order = _in_order_of_changes(by_id, generations(by_id))

@@ -15,6 +15,7 @@ from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkP
 from tidelog.core.rules.batches import close
 from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success
 from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
@@ -110,10 +111,17 @@ def _read(
             position = *decision.position, reporter.enqueue_sequence, number
             key = derived_key(decision.now, decision.state.partition, *position)
             job_id = JobId(f"{command.target_queue}/{key}")
+        elif _has_other_type(decision.state, job_id, command.wire_name):
+            return None
         found.append(
             (job_id, replace(command, command_id=report.command_id, actor=report.actor, job_id=job_id))
         )
     return found
+
+
+def _has_other_type(state: PartitionState, job_id: JobId, wire_name: str) -> bool:
+    existing = state.jobs.load(job_id) if state.owns(job_id) else None
+    return existing is not None and existing.wire_name != wire_name
 
 
 def parse_entry(text: JsonBytes) -> Enqueue | None:

@@ -290,7 +290,8 @@ class Attempts:
                 self._report_failure(
                     lease,
                     "FollowUpRefused: the handler finished, but the engine rejected one of its follow-ups, "
-                    "and enqueued none. Check that workers and engines have the same release.",
+                    "and enqueued none. A job of another type may have its key, or workers and engines have "
+                    "different releases.",
                     now,
                     due=None,
                 )
