@@ -148,7 +148,7 @@ def test_no_change_drops_a_filter(tmp_path, monkeypatch, capsys, name):
     for option in filters:
         code, message = refusal(option, "")
         assert (code, option.lstrip("-") in message) == (1 if option == "--queue" else 2, True), message
-        if option != "--state":
+        if option not in ("--state", "--tag", "--any-tag"):
             code, message = refusal(option, "1h", "--json", f"{option}=2h")
             assert (code, f"{option}: it is repeated" in message) == (2, True), message
 
@@ -165,8 +165,10 @@ def test_reading_and_other_options_keep_their_meaning_and_warn(running):
     assert (done.stderr.count("is repeated"), "--actor is repeated" in done.stderr) == (1, True)
 
 
-def test_roles_and_nested_commands_warn_of_a_repeated_option(tmp_path):
+def test_roles_and_nested_commands_refuse_a_repeated_option(tmp_path):
     run = Installation.at(tmp_path).run
-    warning = run("up", "--queues", "mail", "--queues", "orders", "--log-format", "json", "--help").stderr
-    assert "Separate several values with commas" in json.loads(warning)["message"]
-    assert "--limit is repeated" in run("observers", "redrive", "--limit=1", "--limit=2", "--help").stderr
+    ended = run("up", "--queues", "mail", "--queues", "orders", "--help", code=2)
+    message = " ".join(ended.stderr.replace("│", "").split())
+    assert "Separate several values with commas" in message
+    ended = run("observers", "redrive", "--limit=1", "--limit=2", "--help", code=2)
+    assert "--limit: it is repeated" in ended.stderr

@@ -24,10 +24,10 @@ from tidelog.client.errors import (
     UnknownParent,
     WaitTimeout,
 )
-from tidelog.client.lists.job_query import matching_tags
 from tidelog.testing import Harness
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import partition_of
+from tidelog_events.spellings import matching_tags
 
 app = App()
 JOB, SCHEDULE, QUEUE = {"job_id": "q/k"}, {"schedule_id": "q/s"}, {"queue": "q"}
@@ -163,7 +163,7 @@ async def test_a_refusal_names_what_does_not_exist(client, engine):
         ("states", lambda client: client.jobs(states="Leased")),
         ("arguments", lambda client: client.jobs().page(arguments="a b c d e f")),
         ("arguments", lambda client: client.jobs().page(arguments="a" * 201)),
-        ("tag", lambda _: matching_tags("a" * 1_000)),
+        ("tag", lambda client: client.jobs(tags=["a" * 1_000])),
         ("cron", lambda _: Schedule("q/s", "0 0 30 2 *", "x")),
         ("schedule_id", lambda _: Schedule("other/s", "0 3 * * *", work.job())),
     ],

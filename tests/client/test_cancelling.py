@@ -310,7 +310,7 @@ async def test_a_job_that_always_changes_first_is_reported(monkeypatch):
 
 
 @pytest.mark.parametrize("is_chain", [False, True])
-async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog, is_chain):
+async def test_a_cancel_does_what_it_can_without_the_projector_and_then_raises(monkeypatch, is_chain):
     async def catch_up(*_):
         if len(live(h)) < 6:
             raise ProjectionBehind(0, 1)
@@ -321,8 +321,9 @@ async def test_a_cancel_does_not_depend_on_the_projector(monkeypatch, caplog, is
         for delay in range(6, 0, -1):  # the list begins with the parents
             ids.append(await h.enqueue(waits.job(), delay=delay, parents=ids[-1:] if is_chain else []))
         monkeypatch.setattr(Reads, "catch_up", catch_up)
-        assert (await h.client.jobs().cancel()).done == 6
-        assert "Postgres is behind" in caplog.text
+        with pytest.raises(ProjectionBehind, match="may have missed jobs, so repeat it") as behind:
+            await h.client.jobs().cancel()
+        assert (behind.value.result.done, live(h)) == (6, set())
 
 
 @pytest.mark.parametrize("limit", [1, 2, 7])
@@ -343,8 +344,9 @@ async def test_a_cancel_in_calls_finishes_while_the_tables_stand_still(monkeypat
         monkeypatch.setattr(Reads, "catch_up", catch_up)
         done, after = [], None
         while (after or not done) and len(done) < 20:
-            result = await h.client.jobs().cancel(limit=limit, after=after)
-            done, after = [*done, result.done], result.after
+            with pytest.raises(ProjectionBehind) as behind:
+                await h.client.jobs().cancel(limit=limit, after=after)
+            done, after = [*done, behind.value.result.done], behind.value.result.after
         assert (sum(done), max(done), after, live(h)) == (12, limit, None, set())
         assert not [event for event in h.transitions() if event.TYPE == "released"]
 

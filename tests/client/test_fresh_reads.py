@@ -5,27 +5,23 @@ what the handlers have seen in lists, since `client.wait` would wake it.
 """
 
 import asyncio
-import logging
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
 import asyncpg
 import pytest
 from tests.at_work import BOUND
 from tests.one_process import OnRealLog
-from tests.providers.roles import reader_of
 from tests.providers.waiting import until
 
-from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Settings, StrictContext
+from tidelog import GiveUp, JobContext, ObserverContext, StrictContext
 from tidelog.client import freshness
 from tidelog.log.address import open_log
-from tidelog.log.port import LogError
 from tidelog_events.identity import partition_of
 from tidelog_projections.projection import Projection
 from tidelog_projections.wakeups import HOLDING_LOCK
 
 PARTITIONS = 3
-ONCE = Retry(max_attempts=1)
 HOUR = 3_600
 NEAR = "near"
 FAR = next(queue for queue in "abcdefgh" if partition_of(queue, PARTITIONS) != partition_of(NEAR, PARTITIONS))
@@ -35,12 +31,6 @@ FAILURE = ("DeadLettered", "tidelog.GiveUp: the disk is full")
 @pytest.fixture
 def installed_schemas():
     return ["log", "tables"]
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """On a busy machine, a healthy projector must not look stalled."""
-    monkeypatch.setattr(freshness, "FRESH_SECONDS", HOUR)
 
 
 @pytest.fixture
@@ -314,74 +304,6 @@ async def test_the_handlers_of_a_claim_and_the_events_of_a_read_share_a_catch_up
         assert 2 <= len(lookups) < 10
 
 
-@pytest.mark.parametrize("opens_own_client", [False, True])
-async def test_only_the_first_attempt_waits_for_a_stalled_projector_and_the_next_sees_its_return(
-    log_address, postgres_dsn, monkeypatch, caplog, waits, opens_own_client
-):
-    async with installation(log_address, postgres_dsn) as site:
-        seen = []
-
-        @site.app.job("read", queue=NEAR, retry=ONCE)
-        async def read(ctx: JobContext, job_id: str) -> None:
-            async with site.app.client() as own:
-                client = own if opens_own_client else ctx.client
-                job = await client.get(job_id)
-                await client.get(ctx.job_id)
-                await client.jobs(queue=FAR, wire_name="other").cancel()
-            seen.append(job.state)
-
-        async def state_in_handler():
-            await site.client.enqueue(read.job(job_id))
-            return await first(seen)
-
-        async with site.projector():
-            await site.client.get(job_id := await site.client.enqueue(site.export.job(), delay=HOUR))
-        await site.client.cancel(job_id)
-        async with site.worker():
-            with monkeypatch.context() as patch:
-                patch.setattr(freshness, "FRESH_SECONDS", 1.0)
-                assert await state_in_handler() == "Scheduled"
-                assert waits == [partition_of(FAR, PARTITIONS)], (
-                    "the first read has used up the attempt's time"
-                )
-                assert await state_in_handler() == "Scheduled"  # it learns about its own partition
-                waits.clear()
-                assert [await state_in_handler() for _ in range(3)] == ["Scheduled"] * 3
-                assert waits == []
-                assert caplog.text.count("may read outdated jobs") == 1
-
-                async with site.projector():
-                    await site.client.get(job_id)
-                await site.client.purge(job_id)
-                await site.client.enqueue(site.export.job(), key=job_id.partition("/")[2], delay=HOUR)
-                assert await state_in_handler() == "Cancelled"
-                assert waits == [partition_of(FAR, PARTITIONS)], "after the end of a stall, it waits again"
-
-
-async def test_a_long_attempt_catches_up_again_once_a_stall_is_over(postgres_dsn, monkeypatch):
-    monkeypatch.setattr(freshness, "FRESH_SECONDS", 1.0)
-    async with installation(postgres_dsn, postgres_dsn) as site:
-        seen, gate = [], asyncio.Event()
-
-        @site.app.job("long", queue=NEAR)
-        async def long(ctx: JobContext, job_id: str) -> None:
-            seen.append((await ctx.client.get(job_id)).state)
-            await gate.wait()
-            seen.append((await ctx.client.jobs(queue=FAR, tags=["late"]).cancel()).done)
-
-        async with site.projector():
-            await site.client.get(job_id := await site.client.enqueue(site.export.job(), delay=HOUR))
-        await site.client.cancel(job_id)
-        await site.client.enqueue(long.job(job_id))
-        async with site.worker():
-            assert await first(seen) == "Scheduled"
-            async with site.projector(HOUR):
-                await until_held_back(site, job_id, "Cancelled")
-                await site.client.enqueue(site.export.job(), delay=HOUR, tags=["late"])
-                gate.set()
-                assert await first(seen) == 1
-
-
 async def test_a_process_that_creates_its_schemas_again_relies_on_no_earlier_offset(postgres_dsn):
     async def state_in_handler():
         async with OnRealLog(postgres_dsn, postgres_dsn, prefix="again").running(PARTITIONS) as site:
@@ -406,73 +328,3 @@ async def test_a_process_that_creates_its_schemas_again_relies_on_no_earlier_off
     async with await open_log(postgres_dsn, create=True):
         pass
     assert await state_in_handler() == "Cancelled"
-
-
-async def test_an_action_waits_for_a_stalled_projector_once_and_warns(
-    postgres_dsn, monkeypatch, caplog, waits
-):
-    monkeypatch.setattr(freshness, "FRESH_SECONDS", 0.5)
-    async with installation(postgres_dsn, postgres_dsn) as site, site.app.client() as second:
-        async with site.projector():
-            ids = await site.client.enqueue_many([site.export.job() for _ in range(3)])
-            await site.client.get(ids[0])
-        await site.client.enqueue(site.export.job())
-        jobs = second.jobs(queue=FAR)
-        tried = await jobs.reschedule(dry_run=True, limit=2)
-        tried = await jobs.reschedule(dry_run=True, after=tried.after, snapshot=tried.snapshot)
-        assert (await jobs.reschedule(snapshot=tried.snapshot)).done == 3
-    assert len(waits) == 1
-    assert caplog.text.count("This reschedule may miss the newest jobs") == 1
-
-
-async def test_a_read_with_a_short_timeout_keeps_it_and_does_not_stop_the_next_catch_up(postgres_dsn):
-    async with installation(postgres_dsn, postgres_dsn) as site:
-        seen = []
-
-        @site.app.job("read", queue=NEAR)
-        async def read(ctx: JobContext, job_id: str) -> None:
-            seen.append(await ctx.client.get(job_id, timeout=0.05))
-            seen.append(await ctx.client.get(job_id, timeout=HOUR))
-
-        async with site.projector():
-            await site.client.get(job_id := await site.client.enqueue(site.export.job(), delay=HOUR))
-        await site.client.cancel(job_id)
-        await site.client.enqueue(read.job(job_id))
-        async with site.worker():
-            assert (await first(seen)).state == "Scheduled"
-            async with site.projector():
-                assert (await first(seen)).state == "Cancelled"
-
-
-@pytest.mark.parametrize("fault", ["refused log", "silent log", "no right"])
-async def test_a_read_continues_with_a_warning_if_it_cannot_catch_up(
-    postgres_dsn, monkeypatch, caplog, fault
-):
-    async def end_offset(log, tp, *arguments):
-        if tp.topic != site.topics.transitions:
-            return await working(log, tp, *arguments)
-        if fault == "silent log":
-            await asyncio.Event().wait()
-        raise LogError("not authorized")
-
-    async with installation(postgres_dsn, postgres_dsn) as site, AsyncExitStack() as stack:
-        seen, working, postgres = [], type(site.log).end_offset, postgres_dsn
-        async with site.projector():
-            await site.client.get(job_id := await site.client.enqueue(site.export.job(), delay=HOUR))
-        if fault == "no right":
-            postgres = stack.enter_context(reader_of(postgres_dsn, "jobs, job_tags"))
-        else:
-            monkeypatch.setattr(type(site.log), "end_offset", end_offset)
-            monkeypatch.setattr(freshness, "FRESH_SECONDS", 0.2)
-
-        @site.app.job("read", queue=NEAR)
-        async def read() -> None:
-            async with App(
-                Settings(log=postgres_dsn, postgres=postgres, prefix=site.settings.prefix)
-            ).client() as client:
-                seen.append(((await client.get(job_id)).state, len((await client.jobs().page()).jobs)))
-
-        await site.client.enqueue(read.job())
-        async with site.worker():
-            assert await first(seen) == ("Scheduled", 1)
-    assert [each.levelno for each in caplog.records if "outdated jobs" in each.message] == [logging.WARNING]

@@ -48,7 +48,7 @@ async def test_lists_have_the_jobs_that_match_all_filters() -> None:
         assert await found(order="earliest") == [failed, retried, later]
         assert await found(queue="mail", states=["DeadLettered", "Quarantined"]) == [failed]
         assert await found(retrying=True) == await found(workflow_id="flow") == [retried]
-        assert await found(tags=["blue", {"tenant": "acme"}]) == [failed]
+        assert await found(any_tags=["blue", {"tenant": "acme"}]) == [failed]
         assert await found(wire_name="sleep", until=datetime(2026, 1, 1, 0, 1, tzinfo=UTC)) == []
         [job] = (await client.jobs(states=["DeadLettered"]).page()).jobs
         assert job.last_error == "ValueError: no server for 7"

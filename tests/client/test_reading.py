@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, until
@@ -29,6 +30,7 @@ class Table:
 
     def __init__(self, engine: CoreEngine) -> None:
         self.engine = engine
+        self.address = f"table-{uuid4()}"
         self.caught_up = asyncio.Event()
         self.waits: list[tuple[Partition, Sequence]] = []
         self.opened = 0

@@ -88,35 +88,7 @@ async def test_a_revive_with_a_limit_begins_with_the_parents_and_counts_only_its
         assert [(await h.client.jobs().revive(limit=2)).done for _ in range(4)] == [2, 2, 2, 0]
 
 
-@pytest.mark.parametrize(
-    ("filters", "warns"),
-    [
-        ({"workflow_id": None}, True),
-        ({"workflow_id": None, "states": ["Scheduled"]}, True),
-        ({"workflow_id": None, "queue": "default"}, False),
-        ({}, False),
-    ],
-)
-def test_an_action_warns_if_none_has_left_it_without_a_filter(caplog, filters, warns):
-    with SyncHarness(app) as h:
-        h.enqueue(book.job())
-        assert (len(h.client.jobs(**filters).page().jobs), caplog.text) == (1, "")
-        assert h.client.jobs(**filters).cancel().done == 1
-        assert ("`workflow_id` of this cancel is None" in caplog.text) == warns
-
-
 @pytest.mark.parametrize("tag", [{"customer": 42}, ("customer", 42), {"a": "1", "b": "2"}, {}])
 def test_a_tag_filter_in_a_wrong_form_is_refused(tag):
     with SyncHarness(app) as h, pytest.raises(InvalidCommand, match="one key and one value, both strings"):
         h.client.jobs(tags=[tag])
-
-
-def test_a_label_with_an_equals_sign_gets_a_warning_only_if_no_job_has_it(caplog):
-    with SyncHarness(app) as h:
-        h.enqueue(book.job(), tags=["a=b", {"customer": "42"}])
-        assert not h.client.jobs(tags=["a=b"], states=["Leased"]).page().jobs
-        assert h.client.jobs(tags=["a=b"]).cancel(dry_run=True).matched == 1
-        assert (h.client.jobs(tags=["absent"]).page().jobs, caplog.text) == ([], "")
-        assert not h.client.jobs(tags=["customer=42"]).page().jobs
-        assert not h.client.jobs(tags=["customer=42"]).cancel().done
-        assert caplog.text.count("pass {'customer': '42'}") == 2

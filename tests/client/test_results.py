@@ -24,6 +24,7 @@ from tests.client.test_reading import Table
 from tidelog import (
     App,
     Client,
+    InvalidCommand,
     JobFailed,
     JobPurged,
     JobState,
@@ -98,8 +99,10 @@ async def test_a_job_without_an_output_raises_with_its_state_and_cause():
         with pytest.raises(JobFailed, match="default/a is DeadLettered: ValueError: day") as raised:
             await h.result("default/a")
         assert pickle.loads(pickle.dumps(raised.value)).cause == h.job("default/a").terminal_cause  # noqa: S301
-        with pytest.raises(ValueUnreadable, match="'pay', not 'swap'"):
+        with pytest.raises(InvalidCommand, match="taken by a job of the type 'pay'"):
             await h.call(swap.job(), key="a")
+        with pytest.raises(ValueUnreadable, match="'pay', not 'swap'"):
+            await h.result("default/a", swap)
         with pytest.raises(TypeError, match="timeout="):
             await h.result("default/a", 30)
 

@@ -1,46 +1,66 @@
-"""Workers put the declared schedules when they start."""
+"""Workers put the declared schedules when they start, and remove those that nobody declares."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AsyncExitStack
+from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
-from tests.client.core_engine import OUTAGE, TOPICS, CoreEngine, ProbedLog, running_engine, until
-from tests.client.test_reading import Table
+from tests.at_work import at_work
+from tests.client.core_engine import OUTAGE, PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
 
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.handler.schedule_sync import ScheduleSync
-from tidelog_events.commands import PutSchedule
+from tidelog_events.commands import DeclareSchedules, PutSchedule
 
 NIGHTLY = Schedule("billing/nightly", "0 3 * * *", "send-invoice")
 HOURLY = Schedule("reports/hourly", "0 * * * *", "report")
 
 
-def opener(log: ProbedLog, table: Table | None = None) -> Callable[[], AbstractAsyncContextManager[Client]]:
-    return lambda: Client.open(log, TOPICS, projection=None if table is None else table.open)
+def sync(log: ProbedLog, *schedules: Schedule, timeout: float = 0.3) -> ScheduleSync:
+    return ScheduleSync(
+        schedules,
+        lambda: Client.open(log, TOPICS),
+        worker_id=uuid4().hex,
+        partitions=PARTITIONS,
+        name="shop",
+        timeout=timeout,
+        first_delay=0.01,
+        interval=0.05,
+    )
 
 
-def sync(log: ProbedLog, *schedules: Schedule) -> ScheduleSync:
-    return ScheduleSync(schedules, opener(log), timeout=0.3, first_delay=0.01)
+def declarations(engine: CoreEngine) -> int:
+    return sum(isinstance(command, DeclareSchedules) for command in engine.commands)
 
 
 async def test_waits_for_the_log_and_an_engine(log: ProbedLog, caplog: pytest.LogCaptureFixture) -> None:
     log.failures = OUTAGE[:2]
-    waiting = asyncio.create_task(sync(log, NIGHTLY, HOURLY).run(asyncio.Event()))
-    await until(lambda: "Retrying in" in caplog.text)
-    assert not waiting.done()
-    async with running_engine(log.store) as engine:
-        await waiting
-        assert set(engine.schedules) == {"billing/nightly", "reports/hourly"}
+    async with at_work(sync(log, NIGHTLY, HOURLY)):
+        await until(lambda: "Retrying in" in caplog.text)
+        async with running_engine(log.store) as engine:
+            await until(lambda: set(engine.schedules) == {"billing/nightly", "reports/hourly"})
+
+
+async def test_a_deploy_removes_a_schedule_only_after_the_old_worker(log: ProbedLog, engine: CoreEngine):
+    async with AsyncExitStack() as stack:
+        async with at_work(sync(log, NIGHTLY, HOURLY)):
+            await until(lambda: declarations(engine) >= PARTITIONS)
+            await stack.enter_async_context(at_work(sync(log, HOURLY)))
+            await until(lambda: declarations(engine) >= 60)
+            assert set(engine.schedules) == {"billing/nightly", "reports/hourly"}
+        await until(lambda: set(engine.schedules) == {"reports/hourly"})
+    assert set(engine.schedules) == {"reports/hourly"}
+    await sync(log).run(asyncio.Event())  # without schedules, it ends by itself
+    assert not engine.schedules
 
 
 async def test_stop_ends_the_wait(log: ProbedLog, caplog: pytest.LogCaptureFixture) -> None:
     stop = asyncio.Event()
-    waiting = asyncio.create_task(ScheduleSync([NIGHTLY], opener(log), timeout=600).run(stop))
+    waiting = asyncio.create_task(sync(log, NIGHTLY, timeout=600).run(stop))
     await until(lambda: bool(log.appends))
     stop.set()
     async with asyncio.timeout(5):
@@ -60,7 +80,8 @@ async def test_rejected_schedule_is_logged_and_the_others_are_put(
     log: ProbedLog, engine: CoreEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     rejected = FromMars("billing/odd", "0 3 * * *", "send-invoice")
-    await sync(log, rejected, NIGHTLY).run(asyncio.Event())
+    async with at_work(sync(log, rejected, NIGHTLY)):
+        await until(lambda: declarations(engine) >= 2 * PARTITIONS)
     assert list(engine.schedules) == ["billing/nightly"]
     assert "An engine rejected the schedule billing/odd" in caplog.text
     assert "Mars/Phobos" in caplog.text

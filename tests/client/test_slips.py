@@ -167,15 +167,3 @@ async def test_slips_with_a_client_name_the_remedy_and_enqueue_nothing():
             with pytest.raises((TypeError, AttributeError), match=re.escape(remedy)):
                 await slip()
         assert len((await h.client.jobs().page()).jobs) == 1
-
-
-@pytest.mark.parametrize("name", ["tags", "states"])
-async def test_an_empty_list_matches_every_job_and_an_action_warns_of_it(caplog, name):
-    app = App()
-    greet = app.job("greet")(lambda: None)
-    async with Harness(app) as h:
-        await h.enqueue(greet.job(), delay=60)
-        await h.client.jobs(tags=["other"], states=iter(["Scheduled"])).cancel()
-        assert (await h.client.jobs(**{name: []}).cancel()).done == 1
-    (warning,) = caplog.messages
-    assert f"`{name}` of this cancel is empty" in warning

@@ -36,7 +36,8 @@ def test_checks_follow_the_order_of_the_contract_and_their_messages_name_the_val
         ({"mode": None}, "PayloadTooLarge", "65538"),
         ({"payload": "é" * 32_767}, "WireNameTooLong", "129"),
         ({"wire_name": "w" * 128}, "TooManyParents", "17"),
-        ({"parents": ["q/unknown"]}, "Duplicate", ""),
+        ({"parents": ["q/unknown"]}, "Invalid", "taken by a job of the type 'work'"),
+        ({"wire_name": "work"}, "Duplicate", ""),
         ({"job_id": "q/b"}, "UnknownParent", "q/unknown"),
     ]
     for correction, result, mentioned in corrections:

@@ -190,6 +190,16 @@ def test_pending_jobs_that_name_each_other_are_rejected_after_30_seconds() -> No
     assert partitions.results == {"a/1": "UnknownParent", "b/1": "UnknownParent"}
 
 
+def test_the_jobs_of_a_workflow_wait_for_a_partition_that_is_behind() -> None:
+    partitions = Partitions()
+    chain = ["a/import:read", "b/import:check", "f/import:write", "f/import:report"]
+    for number, job_id in enumerate(chain):
+        partitions.enqueue(job_id, *chain[:number][-1:], workflow_id="import")
+    partitions.wait(3_600)
+    partitions.deliver_all()
+    assert partitions.results == dict.fromkeys(chain, "Ok")
+
+
 def test_a_parent_is_kept_until_its_dependent_has_ended_also_after_a_requeue() -> None:
     partitions = Partitions()
     partitions.enqueue(PARENT)

@@ -69,6 +69,9 @@ async def test_a_running_job_keeps_its_unique_key_unless_the_new_one_replaces(h:
     second = await h.enqueue(work.job(), unique_key="a", on_conflict="replace")
     await h.run_due()
     h.assert_state(first, "Leased")
+    h.assert_state(second, "Scheduled")
+    await h.cancel(first)
+    await h.advance(60)
     h.assert_state(second, "Succeeded")
 
 

@@ -155,9 +155,10 @@ def test_a_plain_handler_reads_a_parent_that_has_failed() -> None:
 
     @app.job("clean-up")
     def clean_up(ctx: JobContext, parent: str) -> str:
-        assert ctx.dependency_output_blocking(parent) is None
-        with pytest.raises(JobFailed) as failure:
+        with pytest.raises(JobFailed):
             ctx.sync_client.result(parent, step)
+        with pytest.raises(JobFailed) as failure:
+            ctx.dependency_output_blocking(parent)
         return failure.value.state
 
     with SyncHarness(app) as h:

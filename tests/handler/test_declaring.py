@@ -55,7 +55,7 @@ def test_a_name_stands_for_its_fields() -> None:
 
 def test_defaults_are_those_of_the_contract() -> None:
     command = App().schedule("any/where", "0 3 * * *", "resize", {"w": 80}, retry=Retry(2)).command()
-    assert (command.time_zone, command.catch_up, command.no_overlap) == ("UTC", CatchUp.SKIP, False)
+    assert (command.time_zone, command.catch_up, command.no_overlap) == ("UTC", CatchUp.COALESCE, False)
     assert (command.payload, command.retry.max_attempts) == (b'{"w":80}', 2)
 
 
@@ -130,7 +130,7 @@ def test_an_equal_declaration_is_accepted() -> None:
         {"b": {"d": 3, "c": 2}, "a": 1},
         tags=[{"k": "v"}],
         expires_in=timedelta(minutes=1),
-        catch_up="Skip",
+        catch_up="Coalesce",
     )
     assert len(declaring.schedules) == 1
 
@@ -140,7 +140,7 @@ CHANGES = {
     "job": ("y", "wire_name 'y' instead of 'x'"),
     "payload": ({"a": True, "b": "hunter2", "same": 0}, "a payload that differs in 'a', 'b'"),
     "time_zone": ("Asia/Tokyo", "time_zone 'Asia/Tokyo' instead of 'UTC'"),
-    "catch_up": (CatchUp.COALESCE, "catch_up 'Coalesce' instead of 'Skip'"),
+    "catch_up": (CatchUp.SKIP, "catch_up 'Skip' instead of 'Coalesce'"),
     "no_overlap": (True, "no_overlap True instead of False"),
     "tags": (["red"], "tags ['red'] instead of []"),
     "retry": (Retry(2), "retry {'max_attempts': 2"),

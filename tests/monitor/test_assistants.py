@@ -64,7 +64,7 @@ async def test_a_misspelt_filter_is_refused(tmp_path: Path) -> None:
         *("rerun", "rerun_jobs"),  # they repeat work that was done
         *("skip", "pause_schedule", "resume_schedule"),  # they leave work out, or start it again
     }
-    assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, bulk_id, ")
+    assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, any_tag, ")
 
 
 async def test_a_filter_that_would_be_dropped_is_refused(tmp_path: Path) -> None:

@@ -56,6 +56,7 @@ class Site:
         retry: the policy of all jobs.
         command_seconds: the time that each command costs the engine.
         has_steps: whether a healthy job does its work in three steps.
+        reads: whether a healthy job reads the tables, and has a timeout of a minute.
     """
 
     retry: Retry = field(default_factory=Retry)
@@ -63,6 +64,7 @@ class Site:
     queues: int = 1
     command_seconds: float = 0.0
     has_steps: bool = False
+    reads: bool = False
 
 
 class Stream(NamedTuple):
@@ -101,6 +103,31 @@ class Scene(NamedTuple):
         return f"{self.trouble.__name__}-{type(self.load).__name__.lower()}"
 
 
+class Tables:
+    """Stands in for Postgres. While the projector runs, it has reached every offset."""
+
+    def __init__(self):
+        self.address = object()
+        self.has_projector = True
+
+    async def open(self):
+        return self
+
+    async def close(self):
+        pass
+
+    async def wait_for_offset(self, _partition, _offset, *, timeout):
+        if not self.has_projector:
+            await asyncio.sleep(timeout)
+        return self.has_projector
+
+    wait_for = wait_for_offset
+
+    async def schedules(self, _queue):
+        assert self.has_projector, "an outdated read"
+        return []
+
+
 class Day(Installation):
     """One run of a scene.
 
@@ -117,7 +144,11 @@ class Day(Installation):
         self.defects = {}
         self.workers = [host for host in self.hosts if host.startswith("worker")]
         self.app = App(redact=None)
-        self.app.job("healthy", retry=site.retry)(_durable if site.has_steps else _healthy)
+        self.tables = Tables()
+        if site.reads:
+            self.app.job("healthy", retry=site.retry, timeout=60)(_reading)
+        else:
+            self.app.job("healthy", retry=site.retry)(_durable if site.has_steps else _healthy)
         self.app.job("poison", retry=site.retry)(_poison)
         self.client = None
         self._scene = scene
@@ -141,6 +172,9 @@ class Day(Installation):
     def note_run(self, job_id):
         self._runs[job_id] += 1
         self._started_at[job_id] = self.scheduler.now
+
+    def projection(self):
+        return self.tables.open
 
     def worker_settings(self):
         return WorkerSettings(queues=tuple(self.queues))
@@ -188,6 +222,11 @@ async def _healthy(ctx: JobContext, seconds: float) -> None:
     if defect := day.defects.get(socket.gethostname()):
         await defect()
     await asyncio.sleep(seconds)
+
+
+async def _reading(ctx: JobContext, seconds: float) -> None:
+    await _healthy(ctx, seconds)
+    await ctx.client.schedules()
 
 
 async def _durable(ctx: StrictContext, seconds: float) -> None:

@@ -7,6 +7,7 @@ from tests.simulation.bad_days import Backlog, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process
 from tests.simulation.troubles import (
     absent_engine,
+    absent_projector,
     all_workers_failing,
     crash_loop,
     deploy,
@@ -27,6 +28,7 @@ from tidelog import Retry
 DEFAULTS = Site()
 ONE_TRY = Site(Retry(max_attempts=1))
 WITH_STEPS = Site(Retry(max_attempts=1), has_steps=True)
+READERS = Site(Retry(max_attempts=1), workers=1, reads=True)
 THREE_TRIES = Site(Retry(max_attempts=3))
 PRODUCTION = Site(Retry(max_expiries=3, jitter=0.2))
 BUSY_HOST = Site(workers=60, queues=4, command_seconds=0.000_5)
@@ -52,6 +54,7 @@ SCENES = [
     Scene(flood,               Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
     Scene(absent_engine,       Backlog(60, seconds=20),       ONE_TRY,     Harm(0,   0,   205)),
     Scene(absent_engine,       Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
+    Scene(absent_projector,    Backlog(12),                   READERS,     Harm(0,   0,   3_603)),
     Scene(engine_restart,      Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   3.5, claims=500)),
     Scene(stall,               Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   4.5, claims=650)),
 ]

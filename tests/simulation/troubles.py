@@ -89,6 +89,12 @@ async def absent_engine(day):
     faults.kill_engines(day, 200)
 
 
+async def absent_projector(day):
+    day.tables.has_projector = False
+    await asyncio.sleep(3_600)
+    day.tables.has_projector = True
+
+
 async def deploy(day):
     """The workers are stopped and replaced, one after the other."""
     for host in day.workers:

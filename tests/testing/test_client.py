@@ -98,8 +98,8 @@ async def test_enqueueing_a_failed_job_again_logs_a_warning(caplog: pytest.LogCa
         caplog.clear()
         again = [NewJob("no-handler", queue="slow", key=key) for key in "abc"]
         assert await client.enqueue_many(again) == [*failed, "slow/c"]
-        assert await client.enqueue(slow.job(1), key="a") == failed[0]
-        await client.enqueue(slow.job(1), key="c")
+        assert await client.enqueue("no-handler", queue="slow", key="a") == failed[0]
+        await client.enqueue("no-handler", queue="slow", key="c")
     batch, single = [record.getMessage() for record in caplog.records if "exists" in record.getMessage()]
     assert "slow/a exists already and is Quarantined, so it will not run." in single
     assert "`tidelog requeue slow/a`" in single

@@ -9,7 +9,16 @@ import pytest
 from tests.admin.doctor.local import LocalInstallation
 from tests.explain.why.session import session_of
 
-from tidelog import App, BatchNotOpen, Client, NotSkippable, Schedule, ScheduleNotFound, WaitTimeout
+from tidelog import (
+    App,
+    BatchNotOpen,
+    Client,
+    JobPurged,
+    NotSkippable,
+    Schedule,
+    ScheduleNotFound,
+    WaitTimeout,
+)
 from tidelog.testing import Harness
 from tidelog_events.commands import Cancel, Claim, Enqueue, Report, Unroutable
 
@@ -68,7 +77,8 @@ async def test_batches(client):
     assert [job.job_id async for job in client.members(batch_id)] == [member]
     with pytest.raises(BatchNotOpen):
         await client.enqueue("send", member_of=batch_id)
-    assert [job async for job in client.members("mail/absent")] == []
+    with pytest.raises(JobPurged, match="does not exist"):
+        await anext(client.members("mail/absent"))
 
 
 async def test_skip(client):

@@ -433,24 +433,22 @@ async def repair_batch(h, job, members, purged):
 
 
 @pytest.mark.parametrize("handler", [payout, payout_in_a_thread])
-async def test_a_handler_gets_no_member_if_one_is_missing_and_a_client_gets_the_rest(h, handler, caplog):
+async def test_nobody_gets_a_member_if_one_is_missing(h, handler):
     batch = await repair_batch(h, handler.job(), 3, purged=["a/2"])
     problem = "The batch a/batch has only 2 of its 3 members: the others were purged."
     assert (batch.state, problem in batch.terminal_cause, paid) == ("DeadLettered", True, [])
-    caplog.clear()
-    assert [member.job_id async for member in h.client.members("a/batch")] == ["a/0", "a/1"]
-    assert caplog.messages == [f"Not all members can be listed. {problem}"]
+    with pytest.raises(JobPurged, match=problem):
+        await anext(h.client.members("a/batch"))
 
 
-async def test_a_client_warns_of_an_unknown_batch_but_not_of_a_whole_or_an_open_one(h, caplog):
+async def test_members_raises_for_an_unknown_batch_but_not_for_a_whole_or_an_open_one(h):
     async with h.batch(work.job(), key="batch") as batch:
         await batch.enqueue(work.job())
         assert len([member async for member in h.client.members("a/batch")]) == 1
     await h.run_due()
     assert len([member async for member in h.client.members("a/batch")]) == 1
-    assert not caplog.messages
-    assert [member async for member in h.client.members("a/unknown")] == []
-    assert "The batch a/unknown does not exist" in caplog.text
+    with pytest.raises(JobPurged, match="The batch a/unknown does not exist"):
+        await anext(h.client.members("a/unknown"))
 
 
 @pytest.mark.parametrize("count", [1, 17])

@@ -55,3 +55,25 @@ async def test_schedules_are_put_triggered_and_removed() -> None:
     async with Harness(app, schedules=False) as h:
         await h.advance(timedelta(days=30))
         h.assert_not_enqueued()
+
+
+async def test_every_attempt_and_every_rerun_knows_its_tick() -> None:
+    nightly, days = App(), []
+
+    @nightly.job("close-day", retry=Retry(max_attempts=2, delays=[7_200]))
+    async def close_day(ctx: JobContext) -> None:
+        days.append(ctx.due_time)
+        if len(days) <= 2:
+            raise ConnectionError
+
+    nightly.schedule("default/close", "0 23 1 1 *", close_day.job())
+    async with Harness(nightly) as h:
+        await h.advance(timedelta(days=2))
+        [job] = h.jobs(state="DeadLettered")
+        await h.requeue(job.job_id)
+        await h.run_due()
+        copy = await h.client.rerun(job.job_id)
+        await h.run_due()
+        await h.client.rerun(copy)
+        await h.run_due()
+    assert days == [datetime(2026, 1, 1, 23, tzinfo=UTC)] * 5

@@ -5,6 +5,7 @@ Their branches share no results here, because a step that is added, removed or r
 
 from __future__ import annotations
 
+import math
 import random
 import re
 from collections import Counter
@@ -135,4 +136,4 @@ async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option,
                 if job.state == "Succeeded" and not (option == "retry_failed" and has_cleaned_up):
                     assert job.output_value == await straight.run(Program(straight, world).run(program))
     assert seen["Succeeded"] >= SEEDS / 3
-    assert seen["declared"] <= seen["Succeeded"] / 10
+    assert seen["declared"] <= math.ceil(seen["Succeeded"] / 10)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Coroutine, Iterable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial
 from typing import Annotated, Any, Literal
@@ -81,30 +81,28 @@ async def test_types_convert_as_for_arguments_and_lambdas_can_have_one(caplog) -
         assert (type(first[-1]), caplog.messages) == (UUID, [])
 
 
-async def test_an_untyped_value_that_changes_is_json_and_is_warned_of_once(caplog) -> None:
+@pytest.mark.parametrize("value", [Decimal("19.99"), {7: 1}, (1, 2), date(2026, 3, 1)], ids=repr)
+async def test_an_untyped_value_that_would_change_is_refused(value) -> None:
     async def handler(ctx: StrictContext) -> object:
-        prices = [await ctx.step(f"price-{n}", lambda: Decimal("19.99")) for n in range(2)]
-        return [*prices, await ctx.step("stock", lambda: {7: 1})]
+        return await ctx.step("price", lambda: value)
 
     async with await started(handler) as h:
-        assert h.job(JOB).output_value == ["19.99", "19.99", {"7": 1}]
-    price, stock = caplog.messages
-    assert "'price-0' has the type Decimal, but the handler gets str" in price
-    assert "'stock' has keys or items" in stock
-    assert "returning(Type, function)" in stock
+        job = h.job(JOB)
+    assert (job.state, job.attempt) == ("DeadLettered", 1)
+    assert "'price'" in job.terminal_cause
+    assert "returning(Type, function)" in job.terminal_cause
 
 
 @pytest.mark.parametrize("hint", [Any, object, dict, dict[str, Any], dict | None, Mapping[str, object]])
-async def test_a_hint_that_declares_no_class_warns_as_no_hint_does(hint, caplog) -> None:
+async def test_a_hint_that_declares_no_class_carries_only_json(hint) -> None:
     async def handler(ctx: StrictContext) -> object:
         await ctx.step("plain", returning(hint, lambda: {"a": [1]}))
-        assert not caplog.messages
         return await ctx.step("charge", returning(hint, lambda: {"price": Decimal("19.99")}))
 
     async with await started(handler) as h:
-        assert h.job(JOB).output_value == {"price": "19.99"}
-    (warning,) = caplog.messages
-    assert "'charge' has keys or items" in warning
+        assert [step.value for step in await h.client.steps(JOB) if step.name == "plain"] == [{"a": [1]}]
+        assert h.job(JOB).state == "DeadLettered"
+        assert "'charge'" in h.job(JOB).terminal_cause
 
 
 @pytest.mark.parametrize(

@@ -80,7 +80,9 @@ async def test_a_retry_gets_the_recorded_value_with_its_type() -> None:
     async def handler(ctx: StrictContext) -> str:
         seen.append(await ctx.step("charge", charge, calls))
         seen.append(await ctx.step("nothing", lambda: calls.append("nothing")))
-        seen.append(await ctx.step("untyped", lambda: charge(calls, "untyped")))
+        seen.append(
+            await ctx.step("untyped", lambda: charge(calls, "untyped").model_dump(mode="json", by_alias=True))
+        )
         seen.append(await ctx.step("partial", partial(charge, calls), name="partial"))
         if ctx.attempt == 1:
             raise ConnectionError

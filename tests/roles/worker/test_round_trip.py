@@ -611,12 +611,12 @@ def arrives_by_alias(value):
 def test_any_model_arrives_equal_or_is_refused(value):
     job, plain = handler(type(value)), arrives_by_alias(value)
     try:
-        payload = job.job(value).payload
+        request = job.job(value)
     except InvalidArguments:
         assert plain is None, "a model that a plain dump carries must be accepted"
     else:
-        assert job.signature.decode_arguments(payload) == {"value": value}
-        assert plain is None or json.loads(payload) == {"value": plain}
+        assert job.signature.decode_arguments(request.payload) == {"value": value}
+        assert plain is None or json.loads(request.complete_payload or request.payload) == {"value": plain}
 
 
 def test_the_generated_models_have_every_option_of_field():

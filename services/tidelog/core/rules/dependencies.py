@@ -176,7 +176,7 @@ def _count_member(decision: Decision, member: Job) -> Job | None:
     """Count an ended member, unless its batch has ended already. Returns the batch if it was counted."""
     batch = decision.state.jobs.batch_of(member)
     if batch is not None and (failure := decision.state.retained.failure_of(member)) is not None:
-        decision.keep(batch, failure)  # a repaired member's follow-ups join it
+        _keep_batch(decision, batch, failure)
     if batch is None or batch.state is not JobState.AWAITING_PARENT or member.last_end >= batch.revived_at:
         return None
     if batch.batch is None:
@@ -185,10 +185,17 @@ def _count_member(decision: Decision, member: Job) -> Job | None:
     counts = replace(batch.batch, members=batch.joined, **{count: getattr(batch.batch, count) + 1})
     fields = decision.fact_fields(batch)
     decision.emit(MemberEnded(**fields, member_id=member.job_id, member_state=member.state, batch=counts))
-    if batch.mode is DependencyMode.ON_SUCCESS:
-        batch.failure = decision.state.retained.failure_of(member) or batch.failure
     resolve_batch(decision, batch, counts)
     return batch
+
+
+def _keep_batch(decision: Decision, batch: Job, failure: Keeper) -> None:
+    """Keep a batch for the repair of a member, whose follow-ups then join it."""
+    if batch.mode is DependencyMode.ON_SUCCESS:  # a revive ends this keeper
+        batch.failure = failure
+        decision.state.jobs.changed[batch.job_id] = None
+    else:
+        decision.keep(batch, failure)
 
 
 def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:

@@ -1,0 +1,129 @@
+"""Which schedules end when workers declare theirs, and above all which stay."""
+
+from __future__ import annotations
+
+import pytest
+from tests.core import playing
+from tests.core.stored import StoredPartition
+
+from tidelog.core.decide import decide, fire_timers
+from tidelog.core.decision import OutgoingReply
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.parsing import parse_command
+
+SHOP = "app shop"
+
+
+class Site:
+    def __init__(self):
+        self.partition = StoredPartition(0, 1)
+
+    @property
+    def schedules(self):
+        return {name.partition("/")[2] for name in self.partition.state.schedules}
+
+    def do(self, command):
+        state = self.partition.state
+        decision = decide(state, parse_command(command), state.now, (0,))
+        self.partition.commit()
+        return next(each.answer for each in decision.outputs if isinstance(each, OutgoingReply))
+
+    def put(self, name, actor=SHOP, **fields):
+        self.do(playing.put_schedule(f"q/{name}", "0 3 * * *", actor=actor, **fields))
+
+    def declare(self, worker, *names, application=SHOP, rounds=1, **fields):
+        command = {"type": "declare_schedules", "queue": "q", "worker_id": worker, "application": application}
+        return [
+            self.do({**command, "schedules": [f"q/{name}" for name in names], **fields})
+            for _ in range(rounds)
+        ][-1]
+
+    def start(self, worker, *names, application=SHOP, **fields):
+        for name in names:
+            self.put(name, application)
+        return self.declare(worker, *names, application=application, **fields)
+
+
+@pytest.fixture
+def site():
+    site = Site()
+    site.start("old", "nightly", "hourly")
+    return site
+
+
+@pytest.mark.parametrize("end", ["stop", "death", "silence"])
+def test_a_schedule_ends_once_the_last_worker_that_declares_it_is_gone(site, end):
+    site.start("new", "hourly", "renamed")
+    for _ in range(20):
+        site.declare("old", "nightly", "hourly")
+        site.declare("new", "hourly", "renamed")
+    assert site.schedules == {"nightly", "hourly", "renamed"}
+    site.partition.restart()
+    if end == "stop":
+        site.declare("old", leaves=True)
+    elif end == "death":
+        site.do({"type": "expire_worker", "worker_id": "old"})
+    else:
+        site.declare("new", "hourly", "renamed", rounds=6)
+        assert "nightly" in site.schedules
+    assert site.declare("new", "hourly", "renamed").removed == ("q/nightly",)
+    assert site.schedules == {"hourly", "renamed"}
+
+
+def test_a_rollback_has_the_schedules_of_the_old_code(site):
+    site.start("new", "renamed")
+    site.declare("old", leaves=True)
+    site.declare("new", "renamed")
+    site.start("old-again", "nightly", "hourly")
+    site.declare("new", leaves=True)
+    site.declare("old-again", "nightly", "hourly")
+    assert site.schedules == {"nightly", "hourly"}
+
+
+def test_a_canary_that_is_stopped_takes_only_its_own_schedule_along(site):
+    site.start("canary", "hourly", "new")
+    site.declare("canary", leaves=True)
+    site.declare("old", "nightly", "hourly")
+    assert site.schedules == {"nightly", "hourly"}
+
+
+def test_an_application_without_workers_keeps_its_schedules(site):
+    site.do({"type": "pause_schedule", "schedule_id": "q/nightly"})
+    site.declare("old", leaves=True)
+    fire_timers(site.partition.state, Instant(30 * 86_400 * SECOND))
+    site.partition.commit()
+    site.partition.restart()
+    site.start("next-month", "nightly", "hourly")
+    assert site.schedules == {"nightly", "hourly"}
+    assert site.partition.state.schedules["q/nightly"].paused
+
+
+def test_the_schedules_of_clients_and_of_other_applications_stay(site):
+    site.put("customer-7", actor=None)
+    site.put("hourly", actor="ann")
+    site.start("blog", "digest", "nightly", application="app blog")
+    for worker, application in (("old", SHOP), ("blog", "app blog")):
+        site.declare(worker, application=application, leaves=True)
+    site.declare("new", rounds=20)
+    assert site.schedules == {"customer-7", "hourly", "digest", "nightly"}
+
+
+def test_an_application_without_a_name_removes_only_the_schedules_of_its_job_types():
+    site = Site()
+    site.start("first", "nightly", application="app", job_types=["q/work"])
+    site.declare("first", application="app", leaves=True)
+    site.declare("unrelated", application="app", job_types=["q/other"], rounds=20)
+    assert site.schedules == {"nightly"}
+    site.declare("second", application="app", job_types=["q/work"])
+    assert site.schedules == set()
+
+
+def test_a_worker_that_was_taken_for_gone_learns_what_it_must_put_again(site):
+    site.declare("new", "hourly", rounds=7)
+    assert site.schedules == {"hourly"}
+    assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
+
+
+def test_a_schedule_that_an_operator_has_removed_is_not_missing(site):
+    site.do(playing.remove_schedule("q/nightly"))
+    assert site.declare("old", "nightly", "hourly").missing == ()
