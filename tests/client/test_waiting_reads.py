@@ -72,7 +72,7 @@ async def test_handlers_wait_for_the_projector_and_lose_neither_time_nor_an_atte
             seen.append((await ctx.client.get(job_id)).state)
             await ctx.client.wait(job_id)
 
-        @app.chunk("chunk", size=2, wait=0, **options)
+        @app.chunk("chunk", size=2, wait=0, queue=NEAR, timeout=SHORT)
         async def chunk(job_id: list[str]) -> None:
             began.append("chunk")
             seen.append((await site.client.get(job_id[0])).state)
@@ -103,7 +103,7 @@ async def test_the_timeout_of_a_handler_continues_after_its_wait(postgres_dsn):
         async with site.worker():
             await until_waiting(site.app, 1)
             async with site.projector():
-                assert "timeout" in (await site.client.wait(reader)).terminal_cause.lower()
+                assert "TimedOut" in (await site.client.wait(reader)).terminal_cause
 
 
 @pytest.mark.parametrize("is_async", [True, False])
@@ -222,7 +222,7 @@ async def test_a_refused_login_is_waited_for_and_a_missing_grant_is_named(postgr
             await site.sql(f"ALTER ROLE {role} NOLOGIN")
         async with site.projector(), site.worker():
             if fault == "missing grant":
-                assert "GRANT SELECT ON tidelog.projection_position" in await first(seen)
+                assert "permission denied for table projection_position. Grant" in await first(seen)
                 return
             assert role in await until_waiting(site.app, 1)
             await site.sql(f"ALTER ROLE {role} LOGIN")

@@ -42,7 +42,7 @@ async def test_every_job_with_a_reused_id_is_archived(
         story.pass_time(DAY + 1)
     for first in range(0, len(story.events), size):
         await archiving.apply(batch_of(story.events[first : first + size]))
-    archived = (await archiving.read(page, JobFilter(any_tag=("urgent",)))).jobs
+    archived = (await archiving.read(page, JobFilter(any_tag=(("urgent",),)))).jobs
     assert [job.record.output_value for job in archived] == ["second", "first"]
     first_job = archived[1]
     assert first_job.record.state is JobState.SUCCEEDED
@@ -96,7 +96,7 @@ async def test_the_archive_is_read_in_pages_by_filter_and_tag(archiving: Project
     while (after := pages[-1].after) is not None:
         pages.append(await archiving.read(page, alpha, limit=2, after=after))
     assert [[job.record.job_id[-1] for job in each.jobs] for each in pages] == [["4", "3"], ["2", "1"], ["0"]]
-    [tagged] = (await archiving.read(page, JobFilter(any_tag=("number=3", ("number", "3"))))).jobs
+    [tagged] = (await archiving.read(page, JobFilter(any_tag=(("number=3", ("number", "3")),)))).jobs
     assert tagged.record.job_id == "alpha/n3"
     [cancelled] = (await archiving.read(page, JobFilter(states=(JobState.CANCELLED,)))).jobs
     assert cancelled.record.job_id == "beta/other"

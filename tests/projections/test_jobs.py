@@ -104,13 +104,13 @@ async def test_filters_can_be_combined(projection: Projection, monkeypatch: pyte
     assert await found(wire_name="send") == {"b/three", "b/four", "b/five"}
     assert await found(wire_name="send", queue=a) == set()
     assert await found(wire_name="send", queue=b, states=(JobState.LEASED,)) == {"b/four"}
-    assert await found(any_tag=("red",)) == {"a/one", "b/three"}
-    assert await found(any_tag=(("red", "acme"),)) == {"a/two"}
-    assert await found(any_tag=(("red", "acme"), "red"), queue=a) == {"a/one", "a/two"}
+    assert await found(any_tag=(("red",),)) == {"a/one", "b/three"}
+    assert await found(any_tag=((("red", "acme"),),)) == {"a/two"}
+    assert await found(any_tag=((("red", "acme"), "red"),), queue=a) == {"a/one", "a/two"}
     assert await found(
-        any_tag=(("tenant", "acme"),), queue=a, wire_name="resize", states=(JobState.SCHEDULED,)
+        any_tag=((("tenant", "acme"),),), queue=a, wire_name="resize", states=(JobState.SCHEDULED,)
     ) == {"a/one"}
-    assert await found(any_tag=("red",), states=(JobState.SCHEDULED,), queue=b) == set()
+    assert await found(any_tag=(("red",),), states=(JobState.SCHEDULED,), queue=b) == set()
     assert await found(workflow_id="flow") == {"a/one", "b/three"}
     assert await found(workflow_id="flow", states=(JobState.CANCELLED,)) == {"b/three"}
     assert await found(schedule_id=ScheduleId("a/nightly")) == {"a/two"}

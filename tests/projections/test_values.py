@@ -61,7 +61,7 @@ async def test_nul_is_replaced_in_every_text_column(projection: Projection, tabl
     assert await tables.tuples("SELECT DISTINCT actor FROM audit") == [("an␀n",)]
     assert (await projection.queues())[0].settings.paused_by == "an␀n"
     # Filters find the job by the original text.
-    filters = JobFilter(wire_name="na\0me", any_tag=(("ke\0y", "va\0lue"),))
+    filters = JobFilter(wire_name="na\0me", any_tag=((("ke\0y", "va\0lue"),),))
     assert len((await projection.read(page, filters)).jobs) == 1
 
 
@@ -77,7 +77,7 @@ async def test_the_longest_texts_and_the_first_and_last_instants(projection: Pro
     for name in ("error", "failure_detail", "terminal_cause"):
         setattr(dead, name, long)
     await projection.apply(batch_of(story.events))
-    filters = JobFilter(wire_name="𝄞" * 128, any_tag=(("𝄞" * 200, "𝄢" * 200),))
+    filters = JobFilter(wire_name="𝄞" * 128, any_tag=((("𝄞" * 200, "𝄢" * 200),),))
     [job] = (await projection.read(page, filters)).jobs
     record = await projection.job(job.job_id)
     assert record is not None

@@ -86,8 +86,9 @@ async def test_a_call_that_was_recorded_with_all_fields_continues(monkeypatch):
     app = App()
 
     @app.job("child")
-    async def child(ctx: StrictContext, given: Patch) -> None:
+    async def child(ctx: StrictContext, given: Patch) -> str | None:
         await ctx.sleep("slow", 60)
+        return given.name
 
     @app.job("caller")
     async def caller(ctx: StrictContext) -> None:

@@ -40,8 +40,10 @@ class ReadScope:
 
     Attributes:
         since: its reads show what the log had at this time of the monotonic clock.
+        interruption: the error that a waiting read has raised because its handler should stop.
     """
 
+    interruption: Exception | None = None
     _waiting = 0
     """How many of its reads wait. They may be on different event loops."""
 
@@ -74,7 +76,10 @@ class ReadScope:
                 try:
                     return await read()
                 except (ProjectionBehind, ProjectionUnavailable, LogUnavailable) as error:
-                    if isinstance(error, InvalidAddress | QueryTimeout) or self.should_stop():
+                    if isinstance(error, InvalidAddress | QueryTimeout):
+                        raise
+                    if self.should_stop():
+                        self.interruption = error
                         raise
                     begin_waiting()
                     if time.monotonic() - began >= _PROBLEM_SECONDS:

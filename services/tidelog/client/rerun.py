@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from datetime import datetime
 from hashlib import blake2b
 from typing import Final
@@ -31,7 +30,6 @@ from tidelog_events.specs import JobSpec
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
 from tidelog_events.wire import Tag, Tags
-from tidelog_postgres.errors import ProjectionRefused
 from tidelog_projections.tables.job_values import UNWRITTEN_TAG
 
 MAX_GENERATION: Final = 999_999
@@ -109,11 +107,8 @@ async def _obstacle(job: JobRecord, model: ReadModel) -> str | None:
         return "it is a batch, and a copy would have no members"
     if job.signal is not None:
         return "it has waited for a signal, which a copy would not get"
-    with suppress(ProjectionRefused):  # a rerun needs no right to read steps
-        if job.state in REQUEUEABLE_STATES and Undos.of(await model.steps(job.job_id)).pending:
-            return (
-                f"its undos have not run. Use {suggest('cancel', job.job_id)}, and wait until it is Cancelled"
-            )
+    if job.state in REQUEUEABLE_STATES and Undos.of(await model.steps(job.job_id)).pending:
+        return f"its undos have not run. Use {suggest('cancel', job.job_id)}, and wait until it is Cancelled"
     return None
 
 

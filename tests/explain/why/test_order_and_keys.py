@@ -43,6 +43,17 @@ async def test_a_job_waits_for_its_turn_until_the_stopped_key_is_skipped(session
     assert finding not in await messages(session)
 
 
+async def test_a_replacing_job_names_the_job_that_it_waits_for(session):
+    options = {"queue": "bank", "unique_key": "doc", "on_conflict": "replace"}
+    lease = await session.run(old := await session.client.enqueue("w", **options))
+    new = await session.client.enqueue("w", **options)
+    reason = (await session.client.why(new)).reasons[0]
+    assert (reason.code, reason.details["job_id"]) == ("awaiting_replaced", old)
+    await session.report(lease, "Success")
+    await session.until(old, JobState.SUCCEEDED)
+    assert "awaiting_replaced" not in await session.codes(new)
+
+
 async def test_a_job_that_its_deadline_has_dead_lettered_names_the_option_to_cancel_it(session):
     job_id = await session.client.enqueue("w", queue="bank")
     await session.report(await session.run(job_id), "Failure", error=UNFINISHED_AT_DEADLINE, next_due=None)

@@ -108,7 +108,7 @@ class Deliveries:
             if failure is None:
                 self.counters.delivered += 1
                 return True
-            if reads.was_interrupted:  # the next owner of the partition gets the event
+            if reads.interruption is not None:  # the next owner of the partition gets the event
                 break
             self.counters.failed_tries += 1
             key = context.idempotency_key

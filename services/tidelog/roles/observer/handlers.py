@@ -58,8 +58,6 @@ class DeliveryReads(ReadScope):
         self._stop = stop
         self._waited = 0.0
         self._waits_since: float | None = None
-        self.was_interrupted = False
-        """Whether a waiting read has raised because of the stop."""
 
     @property
     def waited(self) -> float:
@@ -73,8 +71,7 @@ class DeliveryReads(ReadScope):
         return self._waits_since is not None
 
     def should_stop(self) -> bool:
-        self.was_interrupted = self._stop.is_set()
-        return self.was_interrupted
+        return self._stop.is_set()
 
     def on_waiting(self, *, is_waiting: bool) -> None:
         self._waited = self.waited

@@ -128,6 +128,8 @@ class Endings:
         # Not `isinstance`: it reads `__class__`, which may be the handler's code and raise.
         if issubclass(type(error), asyncio.CancelledError) and run.stop is not None:
             return stopped_outcome(run, error)
+        if (reads := run.context._read_scope) is not None and error is reads.interruption:  # noqa: SLF001
+            return stopped_outcome(run, error)
         now = self._clock_of(run.grant.queue)()
         if (wait := wait_in(error)) is not None:
             if run.stop is StopReason.TIMED_OUT:
