@@ -41,11 +41,12 @@ from tidelog.monitor.security.limits import MAX_BODY_BYTES
 from tidelog.values.envelope import MAX_DATA_KEY_CHARS
 from tidelog_events import commands
 from tidelog_events.codec import REPLIES
-from tidelog_events.commands import Command, Enqueue, TriggerSchedule
+from tidelog_events.commands import Command, Enqueue, PutSchedule, TriggerSchedule
 from tidelog_events.fields import declared_fields
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.jsontext import Json
 from tidelog_events.replies import EnqueueReply, Reply, Result
+from tidelog_events.states import CatchUp
 
 _erasure_logger = logging.getLogger("tidelog.monitor.api.erasure")
 
@@ -53,6 +54,8 @@ _OURS: Final = frozenset({"type", "command_id", "reply_to", "actor"})
 """Fields that the monitor sets."""
 _FIELDS: Final = {"{key}": "job_id", "{name}": "schedule_id", "{queue}": "queue"}
 """Maps a path parameter to the command's field that the path identifies."""
+_DEFAULTS: Final[dict[type[Command], dict[str, Json]]] = {PutSchedule: {"catch_up": CatchUp.COALESCE.value}}
+"""Defaults as in the Python client. Those of the log's format cannot change, because writers omit them."""
 _ETAG: Final = r'^(W/)?"(-?[0-9]{1,18})"$'
 _IF_MATCH: Final = {
     "name": "If-Match",
@@ -75,9 +78,11 @@ def _declare(cls: type[Command], scope: Scope, route: str) -> None:
     hidden = _OURS | {subject}
     has_body = bool(declared_fields(cls).keys() - hidden)
     is_guarded = "if_version" in declared_fields(cls)
+    defaults = _DEFAULTS.get(cls, {})
 
     async def send(request: Request, access: Access = permitted(scope)) -> Response:
         fields = read_fields(cls, await json_body(request) if has_body else None, hidden)
+        fields |= {name: value for name, value in defaults.items() if fields.get(name) is None}
         fields[subject] = "/".join(request.path_params.values())
         if is_guarded and (etag := request.headers.get("if-match")) is not None:
             fields["if_version"] = _version(etag)
@@ -103,6 +108,8 @@ def _declare(cls: type[Command], scope: Scope, route: str) -> None:
     }
     if has_body:
         schema = schema_of(cls, hidden)
+        for name, value in defaults.items():
+            schema["properties"][name] = {**schema["properties"][name], "default": value}
         extra["requestBody"] = {
             "required": bool(schema["required"]),
             "content": {"application/json": {"schema": schema}},
