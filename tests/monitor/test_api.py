@@ -159,6 +159,7 @@ def test_schedules_are_put_triggered_once_and_removed(api: httpx.Client) -> None
     put = api.put(address, json={"cron": "0 3 * * *", "wire_name": "greet", "payload": {"name": "x"}})
     position = {"Tidelog-Position": put.headers["tidelog-position"]}
     assert api.get(address, headers=position).json()["payload"] == {"name": "x"}
+    assert api.get(address).json()["catch_up"] == "Coalesce"
     assert [tick[11:] for tick in api.get(f"{address}/next?n=2").json()["next"]] == ["03:00:00Z"] * 2
     key = {"Idempotency-Key": "now"}
     triggered = {api.post(f"{address}/trigger", headers=key).json()["job_id"] for _ in range(2)}
