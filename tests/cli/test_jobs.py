@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import getpass
+import json
 
 import orjson
 from tests.cli.running import Installation
@@ -214,7 +215,7 @@ def test_paging(running: Installation) -> None:
     too_long = running.run("jobs", "--arguments", "a b c d e f")
     assert (too_long.exit_code, "--arguments: a search has at most 5 words" in too_long.stderr) == (2, True)
     assert "without spaces" in running.run(*arguments, "--arguments", "n = 1").stderr
-    assert "limit is 0" in running.run(*search, "--limit", "0").stderr
+    assert "limit is 0" in running.run("jobs", "--arguments", "n=1", "--limit", "0").stderr
 
 
 def test_jobs_are_found_by_tag(running: Installation) -> None:
@@ -292,9 +293,8 @@ def test_a_workflow_is_shown_and_cancelled(running: Installation) -> None:
     repaired = running.run("workflow", "import:7", "--repair").stdout.splitlines()
     assert repaired[0] == "0 requeued, 0 revived, 2 left"
     assert repaired[1].startswith("w1/import:7:first was cancelled with the cause ")
-    assert running.json("workflow", "import:7", "--repair")["left"].keys() == {
-        "w1/import:7:first",
-        "w2/import:7:second",
-    }
+    left = running.run("workflow", "import:7", "--repair", "--json")
+    assert left.exit_code == 1
+    assert json.loads(left.stdout)["left"].keys() == {"w1/import:7:first", "w2/import:7:second"}
     assert running.run("workflow", "import:8").stdout == "NotFound\n"
     assert running.run("workflow", "import:7", "--cancel", "--repair").exit_code == 2

@@ -153,16 +153,15 @@ def test_no_change_drops_a_filter(tmp_path, monkeypatch, capsys, name):
             assert (code, f"{option}: it is repeated" in message) == (2, True), message
 
 
-def test_reading_and_other_options_keep_their_meaning_and_warn(running):
+def test_a_repeated_option_is_refused_unless_it_has_the_same_value(running):
     running.enqueue("greet", "twice/1", None, "--delay", "1h", "--tag", "--queue")
-    listed = running.run("jobs", "--queue", "other", "--queue", "twice", "--workflow", "", "--json")
+    assert running.run("jobs", "--queue", "other", "--queue", "twice").exit_code == 2
+    listed = running.run("jobs", "--queue", "twice", "--workflow", "", "--json")
     assert [job["job_id"] for job in json.loads(listed.stdout)["jobs"]] == ["twice/1"]
-    assert "--queue is repeated" in listed.stderr
     assert "--workflow is empty" in listed.stderr
     filters = ["--tag", "--queue", "--queue", "twice", "--queue=twice", "--state=Leased", "--state=Scheduled"]
-    done = running.run("cancel", *filters, "--actor", "ann", "--actor", "bob")
-    assert done.stdout.startswith("1 cancelled")
-    assert (done.stderr.count("is repeated"), "--actor is repeated" in done.stderr) == (1, True)
+    assert "--actor: it is repeated" in running.run("cancel", *filters, "--actor=ann", "--actor=bob").stderr
+    assert running.run("cancel", *filters).stdout.startswith("1 cancelled")
 
 
 def test_roles_and_nested_commands_refuse_a_repeated_option(tmp_path):

@@ -344,9 +344,11 @@ async def test_a_cancel_in_calls_finishes_while_the_tables_stand_still(monkeypat
         monkeypatch.setattr(Reads, "catch_up", catch_up)
         done, after = [], None
         while (after or not done) and len(done) < 20:
-            with pytest.raises(ProjectionBehind) as behind:
-                await h.client.jobs().cancel(limit=limit, after=after)
-            done, after = [*done, behind.value.result.done], behind.value.result.after
+            try:
+                result = await h.client.jobs().cancel(limit=limit, after=after)
+            except ProjectionBehind as behind:
+                result = behind.result
+            done, after = [*done, result.done], result.after
         assert (sum(done), max(done), after, live(h)) == (12, limit, None, set())
         assert not [event for event in h.transitions() if event.TYPE == "released"]
 

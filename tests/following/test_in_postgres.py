@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from uuid import uuid4
 
@@ -172,13 +172,14 @@ async def test_a_follower_needs_only_the_rights_that_the_contract_lists(role, si
             assert (await Reader().follow(client, job_id)).shown == TALK
 
 
-async def test_waiting_for_a_cancelled_job_needs_no_right_on_the_positions(role, site):
+async def test_a_wait_that_cannot_tell_whether_a_cancellation_is_current_names_the_grant(role, site):
     await site.sql(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
     await site.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA tidelog TO {role}")
     await site.sql(f"REVOKE SELECT ON tidelog.projection_position FROM {role}")
     await site.client.cancel(job_id := await site.client.enqueue(talker(site.app).job()))
     async with app_at(site, as_role(site.settings.postgres, role)).client() as client:
-        assert (await client.wait(job_id)).state == "Cancelled"
+        with pytest.raises(ProjectionRefused, match="projection_position"):
+            await client.wait(job_id)
 
 
 async def test_a_job_succeeds_without_the_right_to_write_and_everybody_is_told(role, site, caplog):
@@ -399,12 +400,13 @@ async def test_a_follower_wakes_the_projector_for_the_end_of_its_job(postgres_ds
     async with OneProcess(postgres_dsn) as site, site.engine():
         talk, woken = talker(site.app), asyncio.Event()
         async with site.projector():
-            job = await site.client.get(await site.client.enqueue(talk.job()))
+            updates = site.client.follow(await site.client.enqueue(talk.job()))
+            await anext(updates)
         async with site.worker():
             await until(lambda: site.sql("SELECT FROM tidelog.job_values WHERE part = 6"), BOUND)
         async with site.projection.postgres.session() as connection:
             await connection.add_listener("tidelog_projectors", listener := lambda *_: woken.set())
-            async with site.app.client() as client:
-                await anext(client.follow(job.job_id))
+            async with aclosing(updates):
+                await anext(updates)
             await until(woken.is_set, BOUND)
             await connection.remove_listener("tidelog_projectors", listener)

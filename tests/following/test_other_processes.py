@@ -10,8 +10,7 @@ from tests.one_process import OneProcess, OnRealLog
 from tests.providers.postgres_pair import running_pair
 from tests.providers.waiting import until
 
-from tidelog import App, Emitted, GiveUp, JobContext
-from tidelog.client import freshness
+from tidelog import App, Emitted, GiveUp, JobContext, ProjectionBehind
 from tidelog.log.port import LogError
 from tidelog_projections.projection import Projection
 
@@ -53,10 +52,7 @@ async def wake_ups(site):
 
 
 @pytest.mark.parametrize("read", [following, waiting, asking])
-async def test_no_reader_ends_with_a_state_that_another_process_has_replaced(
-    log_address, postgres_dsn, monkeypatch, read
-):
-    monkeypatch.setattr(freshness, "FRESH_SECONDS", 3_600)
+async def test_no_reader_ends_with_a_state_that_another_process_has_replaced(log_address, postgres_dsn, read):
     async with OnRealLog(log_address, postgres_dsn).running() as site:
         answer, first = answerer(site.app), site.client
         async with site.projector():
@@ -82,9 +78,7 @@ async def test_no_reader_ends_with_a_state_that_another_process_has_replaced(
                 assert (await Reader().follow(second, live, timeout=3_600)).shown == {None: ["new"]}
 
 
-async def test_a_stalled_projector_or_log_delays_only_some_readers_and_only_for_a_moment(
-    postgres_dsn, monkeypatch
-):
+async def test_without_a_catch_up_only_a_success_is_returned(postgres_dsn, monkeypatch):
     async with OnRealLog(postgres_dsn, postgres_dsn).running() as site:
         answer = answerer(site.app)
         async with site.projector(), site.worker():
@@ -92,21 +86,18 @@ async def test_a_stalled_projector_or_log_delays_only_some_readers_and_only_for_
             await asyncio.gather(*map(site.client.wait, ids))
         await site.client.enqueue(answer.job("unprojected"))
 
-        async def check(client):
-            status, job = await asyncio.gather(Reader().follow(client, wrong), client.wait(wrong))
-            assert status.status.state == job.state == "DeadLettered"
-
         async with App(site.settings).client() as second:
-            await check(second)
-            monkeypatch.setattr(freshness, "FRESH_SECONDS", 3_600)
             assert (await second.wait(right, timeout=3_600)).state == "Succeeded"
-            assert (await second.wait(wrong, timeout=0)).state == "DeadLettered"
+            readers = Reader().follow(second, wrong, timeout=0), second.wait(wrong, timeout=0)
+            errors = await asyncio.gather(*readers, return_exceptions=True)
+            assert [type(error) for error in errors] == [ProjectionBehind] * 2
 
             async def refuse(*_):
                 raise LogError("not authorized")
 
             monkeypatch.setattr(type(site.log), "end_offset", refuse)
-            await check(second)
+            with pytest.raises(LogError, match="not authorized"):
+                await second.wait(wrong)
             monkeypatch.undo()
 
 

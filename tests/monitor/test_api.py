@@ -409,14 +409,14 @@ def test_no_bulk_action_drops_a_filter(site: Site, api: httpx.Client) -> None:
             twice = f"{path}&{name}=a&{name}=b"
             for refused in (api.post(f"/api/v1{twice}"), browser.get(f"{twice}&at=1")):
                 assert (refused.status_code, name in refused.text) == (422, True)
-            if name != "queue":
-                assert api.post(f"/api/v1{path}&{name}=").json()["matched"] == 0
+            assert api.post(f"/api/v1{path}&{name}=").status_code == 422
         for lost in ("workflow_id=", "since=", "tab=faild", "tab=due&tab=all", "arguments=a&arguments="):
             assert browser.get(f"{path}&at=1&{lost}").status_code == 422
         assert "Cancel 1 job?" in browser.get(f"{path}&at=1&tab=all&wire_name=&tag=&arguments=").text
     assert len(api.get("/api/v1/jobs?queue=other&queue=kept").json()["jobs"]) == 1
-    assert api.post(f"/api/v1{path}&tag=").json()["matched"] == 0
-    assert api.post(f"/api/v1{path}&queue=kept&tag=a&tag=b").json()["done"] == 1
+    assert api.post(f"/api/v1{path}&tag=").status_code == 422
+    assert api.post(f"/api/v1{path}&tag=a&tag=b").json()["matched"] == 0
+    assert api.post(f"/api/v1{path}&queue=kept&any_tag=a&any_tag=b").json()["done"] == 1
 
 
 def test_all_jobs_of_a_list_are_cancelled_in_steps(site: Site, api: httpx.Client) -> None:

@@ -154,7 +154,8 @@ async def test_users_see_the_whole_error_its_redacted_first_line_or_its_class(po
     assert having(viewed, "hunter") | having(viewed, "secondline") == set()
 
     closed = await everything(Settings(**options, monitor_sensitive=False), "all", *stored, simulations)
-    assert having(closed, "shop.Refused") >= places - {"/api/v1/jobs/q/runs", "/jobs/q/runs"}  # its progress
+    of_progress = {f"{root}/jobs/q/runs{page}" for root in ("", "/api/v1") for page in ("", "/why")}
+    assert having(closed, "shop.Refused") >= places - of_progress
     assert having(closed, "firstline") | having(closed, "hunter") | having(closed, "secondline") == set()
 
 

@@ -8,7 +8,6 @@ import resource
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -104,15 +103,6 @@ def test_the_type_of_an_error_is_the_same_on_every_python(monitor):
         "UnprocessableContent": ("GET", "/api/v1/jobs?colour=red"),
     }.items():
         assert f'"type":"urn:tidelog:problem:{name}"' in monitor.send(*request)[1]
-
-
-def test_without_the_setting_an_error_keeps_the_name_that_this_python_gives_it(site):
-    with site.api("names", "view") as api:
-        assert (
-            api.get("/api/v1/jobs?colour=red")
-            .json()["type"]
-            .endswith(HTTPStatus(422).phrase.replace(" ", ""))
-        )
 
 
 def routes(folder):

@@ -20,7 +20,6 @@ from tidelog import Settings
 from tidelog.monitor.app import monitor_app
 from tidelog.roles.projector import rebuild
 from tidelog_projections.projection import Projection
-from tidelog_projections.read.payloads_in_use import job_past
 
 pytestmark = pytest.mark.parametrize(
     "release", [RELEASES[4], *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[5:])], ids=str
@@ -106,15 +105,6 @@ def test_a_reader_of_single_columns_keeps_its_commands_and_pages(hidden, role_ds
         assert ("It is unknown whether" in warned) == (hidden != "nothing")
         assert (reader.run("steps", "plain/waiting").exit_code == 0) == (hidden == "nothing")
     asyncio.run(browse())
-
-
-async def test_the_check_of_a_deploy_needs_no_audit(role, owner, role_dsn, postgres_dsn):
-    await run_each(owner, BY_COLUMN, "SELECT", role, "^audit")
-    async with (
-        await Projection.connect(postgres_dsn, migrate=True),
-        await Projection.connect(role_dsn) as own,
-    ):
-        assert (await own.read(job_past, "plain/waiting")).steps
 
 
 def failing_step():

@@ -10,7 +10,7 @@ import pytest
 from tests.cli.running import SECONDS
 from tests.providers.waiting import wait_until
 
-from tidelog import App, Retry, Workflow
+from tidelog import App, JobPurged, Retry, Workflow
 
 APP = """\
 from pathlib import Path
@@ -118,4 +118,5 @@ def test_what_was_purged_by_hand_is_loud(site, client):
             client.requeue(job_id)
         assert f"The parent {parent} was purged" in client.wait(reader, SECONDS).terminal_cause
         assert "has only 2 of its 3 members" in client.wait(batch.job_id, SECONDS).terminal_cause
-        assert [member.job_id for member in client.members(batch.job_id)] == members[::2]
+        with pytest.raises(JobPurged, match="only 2 of its 3 members"):
+            list(client.members(batch.job_id))

@@ -135,7 +135,8 @@ async def test_a_period_with_too_many_jobs_ends_early(mail):
     ],
 )
 def test_the_command_names_what_is_wrong(mail, options, code, message):
-    result = mail[0].installation.run("what-if", "--queue", "mail", *options)
+    queue = () if "--queue" in options else ("--queue", "mail")
+    result = mail[0].installation.run("what-if", *queue, *options)
     assert (result.exit_code, message in result.stderr) == (code, True), result.output
 
 
