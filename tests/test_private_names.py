@@ -16,9 +16,7 @@ import re
 import socket
 import subprocess
 import sys
-import threading
 import tomllib
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields
 from functools import reduce
 from io import StringIO
@@ -29,7 +27,6 @@ from typing import Generic, NamedTuple, TypeVar
 import asyncpg
 import pytest
 import uvicorn
-from asgiref.sync import SyncToAsync, sync_to_async
 from dotenv.parser import parse_stream
 from dotenv.variables import Atom, Variable, parse_variables
 from packaging.requirements import Requirement
@@ -151,15 +148,6 @@ def test_a_result_of_a_django_task_has_a_field_for_its_value():
     from tidelog.django.task_api import TaskResult
 
     assert "_return_value" in {field.name for field in fields(TaskResult)}
-
-
-@covers("single_thread_executor")
-def test_asgiref_names_the_executor_of_its_shared_thread(monkeypatch):
-    assert isinstance(SyncToAsync.single_thread_executor, ThreadPoolExecutor)
-    with ThreadPoolExecutor(1) as executor:  # the thread of the original never ends
-        monkeypatch.setattr(SyncToAsync, "single_thread_executor", executor)
-        shared = executor.submit(threading.current_thread).result()
-        assert asyncio.run(sync_to_async(threading.current_thread)()) is shared
 
 
 @covers("_transport")

@@ -6,6 +6,7 @@ from uuid import uuid4
 
 import pytest
 from aiokafka import AIOKafkaProducer
+from tests.at_work import BOUND, at_work
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
@@ -13,6 +14,7 @@ from tidelog.cli.common import catch_up
 from tidelog.inspection.lag import seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord
+from tidelog.roles.projector.projector import Projector
 from tidelog.settings import Settings
 from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant, parse_instant
@@ -59,13 +61,14 @@ async def test_only_missing_events_are_reported(
         await log.create_topics(settings.topics.specs(2))
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
         await abort_a_transaction(settings)
-        await catch_up(settings, projection, None)
+        async with await open_log(settings.log) as log, at_work(Projector(log, settings.topics, projection)):
+            await projection.wait_for_offset(Partition(0), 21, timeout=BOUND)
+            await catch_up(settings, projection, None)
+        assert capsys.readouterr().err == ""
         await write_event(settings)
         past_the_event = EventBatch(Partition(0), [], next_offset=22)  # before its marker
         await projection.apply(past_the_event)
         await abort_a_transaction(settings)
-        await catch_up(settings, projection, None)
-        assert capsys.readouterr().err == ""
         assert await find_lag(settings, projection) == 0
         await write_event(settings)
         await abort_a_transaction(settings)

@@ -227,6 +227,7 @@ async def test_a_large_record_is_stored_once_and_its_loss_can_be_skipped(shop: S
         return await execute_all(*arguments)
 
     failures, execute_all = [LogUnavailable("no engine answers")] * 2, Dispatcher.execute_all
+    (tmp_path / shop.settings.prefix / "large-values").mkdir(parents=True)
     shop.app = App(shop.settings.model_copy(update={"large_values": tmp_path.as_uri()}))
     seen, letters = collect(shop, dead_letter_topic=shop.shipments), f"{shop.sink}:dead-letters"
     await shop.create(shop.orders)

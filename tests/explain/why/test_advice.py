@@ -487,7 +487,7 @@ CASES = {
     ),
     "undone": Case(
         undone_by_an_exception,
-        "may have undone",
+        "If that step has undone work, only a rerun can start over",
         [TRACEBACK, f"-{REQUEUE}", "rerun Q/job"],
         ends={"*": "Succeeded"},
         effects="charge refund charge ship",
