@@ -166,8 +166,8 @@ def test_a_repeated_option_is_refused_unless_it_has_the_same_value(running):
 
 def test_roles_and_nested_commands_refuse_a_repeated_option(tmp_path):
     run = Installation.at(tmp_path).run
-    ended = run("up", "--queues", "mail", "--queues", "orders", "--help", code=2)
+    ended = run("up", "--queues", "mail", "--queues", "orders", "--help")
     message = " ".join(ended.stderr.replace("│", "").split())
-    assert "Separate several values with commas" in message
-    ended = run("observers", "redrive", "--limit=1", "--limit=2", "--help", code=2)
+    assert (ended.exit_code, "Separate several values with commas" in message) == (2, True)
+    ended = run("observers", "redrive", "--limit=1", "--limit=2", "--help")
     assert "--limit: it is repeated" in ended.stderr

@@ -170,9 +170,7 @@ async def test_a_workflow_is_cancelled_and_shown_at_once(reader: Client, table: 
     for queue in ("default", "billing", "reports"):
         workflow.add(f"in-{queue}", "x", queue=queue)
     assert len(await reader.cancel_workflow(await reader.start_workflow(workflow))) == 3
-    assert {partition for partition, _ in table.waits} == {
-        partition_of(job.queue, PARTITIONS) for job in workflow.jobs
-    }
+    assert {partition for partition, _ in table.waits} == set(range(PARTITIONS)), "its jobs may be anywhere"
     found = await reader.workflow(workflow.id)
     assert found is not None
     assert found.counts[JobState.CANCELLED] == 3

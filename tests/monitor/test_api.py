@@ -396,6 +396,7 @@ def test_an_array_with_existing_jobs_is_no_reuse_of_its_key(api: httpx.Client) -
 def test_no_bulk_action_drops_a_filter(site: Site, api: httpx.Client) -> None:
     enqueue(api, {"queue": "kept", "tags": ["a"]})
     path = "/bulk/cancel?queue=kept"
+    assert api.post(f"/api/v1{path}&dry_run=true").json()["matched"] == 1
     with site.browser() as browser:
         for name in (
             "queue",

@@ -81,7 +81,7 @@ async def test_types_convert_as_for_arguments_and_lambdas_can_have_one(caplog) -
         assert (type(first[-1]), caplog.messages) == (UUID, [])
 
 
-@pytest.mark.parametrize("value", [Decimal("19.99"), {7: 1}, (1, 2), date(2026, 3, 1)], ids=repr)
+@pytest.mark.parametrize("value", [Decimal("19.99"), {7: 1}, {1, 2}, date(2026, 3, 1)], ids=repr)
 async def test_an_untyped_value_that_would_change_is_refused(value) -> None:
     async def handler(ctx: StrictContext) -> object:
         return await ctx.step("price", lambda: value)

@@ -23,6 +23,7 @@ from tidelog import (
     Step,
     StepFailed,
     StrictContext,
+    returning,
 )
 from tidelog.log.port import LogUnavailable
 from tidelog.testing import Harness, WorkerSettings
@@ -80,9 +81,7 @@ async def test_a_retry_gets_the_recorded_value_with_its_type() -> None:
     async def handler(ctx: StrictContext) -> str:
         seen.append(await ctx.step("charge", charge, calls))
         seen.append(await ctx.step("nothing", lambda: calls.append("nothing")))
-        seen.append(
-            await ctx.step("untyped", lambda: charge(calls, "untyped").model_dump(mode="json", by_alias=True))
-        )
+        seen.append(await ctx.step("returning", returning(Payment, lambda: charge(calls, "lambda"))))
         seen.append(await ctx.step("partial", partial(charge, calls), name="partial"))
         if ctx.attempt == 1:
             raise ConnectionError
@@ -91,9 +90,9 @@ async def test_a_retry_gets_the_recorded_value_with_its_type() -> None:
     async with await started(handler) as h:
         await h.advance(10)
         assert h.job(JOB).output_value == "charge"
-        assert calls == ["charge", "nothing", "untyped", "partial"]
+        assert calls == ["charge", "nothing", "lambda", "partial"]
         day = date(2026, 3, 1)
-        expected = [Payment(ref="charge", day=day), None, {"ref": "untyped", "day": "2026-03-01"}]
+        expected = [Payment(ref="charge", day=day), None, Payment(ref="lambda", day=day)]
         assert seen == [*expected, Payment(ref="partial", day=day)] * 2
         first, *_ = await h.client.steps(JOB)
         assert (first.name, first.kind, first.attempt, first.at) == (
