@@ -25,6 +25,8 @@ TESTS = (
 )
 OTHER_PAGES = ("quick-start.md", "kafka.md")
 """The tutorial, and the page on which the README's example for Kafka builds."""
+CHANGED_OUTPUTS = {"how-to/arguments.md": ('"1.10","api_key":null}', '"1.10"}')}
+"""What an unchanged example prints differently now. The changelog must name each difference."""
 
 
 def main() -> int:
@@ -34,6 +36,9 @@ def main() -> int:
         for page in source.glob("docs/**/*.md"):
             if page.parent.name != "how-to" and page.name not in OTHER_PAGES:
                 page.unlink()
+        for name, (old, new) in CHANGED_OUTPUTS.items():
+            page = source / "docs" / name
+            page.write_text(page.read_text(encoding="utf-8").replace(old, new), encoding="utf-8")
         command = [sys.executable, "-m", "pytest", *TESTS, *sys.argv[1:]]
         environment = os.environ | {"TIDELOG_TEST_MANUAL": str(source)}
         return subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode
