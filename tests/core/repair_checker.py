@@ -55,6 +55,7 @@ class Ties:
     job: object
     parents: list[Ties] = field(default_factory=list)
     caller: Ties | None = None
+    batch: Ties | None = None
     ends: list[frozenset] = field(default_factory=list)
     member_claims: frozenset = NO_CLAIM
     claims: list[frozenset] = field(default_factory=list)
@@ -73,9 +74,9 @@ class Ties:
                 yield from parent.read_parents()
 
     def with_callers(self):
-        """Itself, and the callers to which a cancelled child passes a question on."""
+        """Itself, and the callers to which a failed or cancelled child passes a question on."""
         yield self
-        if self.caller is not None and self.job.record.state is JobState.CANCELLED:
+        if self.caller is not None and self.job.record.state in (*REQUEUEABLE_STATES, JobState.CANCELLED):
             yield from self.caller.with_callers()
 
 
@@ -92,7 +93,10 @@ class RepairChecker:
         if isinstance(event, Enqueued):
             caller = event.caller and self._ties.get(event.caller.job_id)
             is_same = caller and caller.job.record.enqueue_sequence == event.caller.sequence
-            self._ties[event.job_id] = Ties(job, self._find(event.parents), caller if is_same else None)
+            batch = self._ties.get(event.member_of)
+            self._ties[event.job_id] = Ties(
+                job, self._find(event.parents), caller if is_same else None, batch
+            )
         ties = self._ties[event.job_id]
         if isinstance(event, Revived):
             ties.parents = self._find(parent.job.record.job_id for parent in ties.parents)
@@ -131,9 +135,13 @@ class RepairChecker:
         if event.state is JobState.CANCELLED:
             ties.own_claim = len(ties.claims)
             ties.claims.append(claims)
-            if ties.caller is not None and ties.has_records:
-                claim = frozenset({Claim(ties.caller, event.state, event.at)})
-                ties.claims.append(claim | NO_CLAIM if ties.caller.has_won_race else claim)
+        if ties.caller is not None and ties.has_records:
+            claim = frozenset({Claim(ties.caller, event.state, event.at)})
+            ties.claims.append(claim | NO_CLAIM if ties.caller.has_won_race else claim)
+        if ties.batch is not None:  # a later failure of a member may take the place of this one
+            ties.batch.claims.append(claims | NO_CLAIM)
+            if ties.batch.ends:
+                ties.batch.ends[-1] |= claims
         for parent in ties.read_parents():
             # After a requeue, another partition may purge the parent before it hears of that.
             is_racing = ties.is_requeued and parent.job.record.partition != event.partition

@@ -16,6 +16,7 @@ from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
 from tidelog import NewJob, Retry, Schedule, Signal
+from tidelog.client.building.checking import check_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     BatchIncomplete,
@@ -30,6 +31,7 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
+from tidelog_events.commands import DeclareSchedules
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
@@ -559,6 +561,17 @@ async def change_schedule(actor):
     for call in actor.rng.choices(calls, [3, 2, 2, 1], k=2):
         await asyncio.sleep(actor.rng.uniform(0, 6))
         await insist(call, schedule.schedule_id)
+    for worker_id, schedules, leaves in (
+        ("old", [schedule.schedule_id], False),
+        ("old", [], True),
+        ("new", [], False),
+    ):
+        declaration = {"worker_id": worker_id, "schedules": schedules, "leaves": leaves}
+        if actor.rng.random() < 0.7:
+            await insist(
+                client.execute,
+                check_command(DeclareSchedules, queue=actor.queue, application="app", **declaration),
+            )
 
 
 ACTIONS = {
