@@ -289,8 +289,10 @@ class _Run(logging.Handler):
             self._ledger.note_backlog(state.partition)
             self._ledger.occurred["size"].update(["takeover during a cascade"] if state.cascades else [])
             self._check_state(state)
-            # The last owner may have decided more than it has committed.
-            if previous is not None and _progress_of(previous) == _progress_of(state):
+            # The last owner may have decided more than it has committed, and a damaged store may have cut
+            # one of its decisions short.
+            is_whole = Fault.STORE_DAMAGED not in self._installation.conditions.occurred
+            if previous is not None and is_whole and _progress_of(previous) == _progress_of(state):
                 self._check_future(state, previous)
         return term
 
