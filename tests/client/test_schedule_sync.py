@@ -1,40 +1,25 @@
-"""Workers put the declared schedules when they start, and remove those that nobody declares."""
+"""Workers put the declared schedules when they start."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
-from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
 from tests.at_work import at_work
-from tests.client.core_engine import OUTAGE, PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
+from tests.client.core_engine import OUTAGE, TOPICS, CoreEngine, ProbedLog, running_engine, until
 
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.handler.schedule_sync import ScheduleSync
-from tidelog_events.commands import DeclareSchedules, PutSchedule
+from tidelog_events.commands import PutSchedule
 
 NIGHTLY = Schedule("billing/nightly", "0 3 * * *", "send-invoice")
 HOURLY = Schedule("reports/hourly", "0 * * * *", "report")
 
 
 def sync(log: ProbedLog, *schedules: Schedule, timeout: float = 0.3) -> ScheduleSync:
-    return ScheduleSync(
-        schedules,
-        lambda: Client.open(log, TOPICS),
-        worker_id=uuid4().hex,
-        partitions=PARTITIONS,
-        name="shop",
-        timeout=timeout,
-        first_delay=0.01,
-        interval=0.05,
-    )
-
-
-def declarations(engine: CoreEngine) -> int:
-    return sum(isinstance(command, DeclareSchedules) for command in engine.commands)
+    return ScheduleSync(schedules, lambda: Client.open(log, TOPICS), timeout=timeout, first_delay=0.01)
 
 
 async def test_waits_for_the_log_and_an_engine(log: ProbedLog, caplog: pytest.LogCaptureFixture) -> None:
@@ -43,19 +28,6 @@ async def test_waits_for_the_log_and_an_engine(log: ProbedLog, caplog: pytest.Lo
         await until(lambda: "Retrying in" in caplog.text)
         async with running_engine(log.store) as engine:
             await until(lambda: set(engine.schedules) == {"billing/nightly", "reports/hourly"})
-
-
-async def test_a_deploy_removes_a_schedule_only_after_the_old_worker(log: ProbedLog, engine: CoreEngine):
-    async with AsyncExitStack() as stack:
-        async with at_work(sync(log, NIGHTLY, HOURLY)):
-            await until(lambda: declarations(engine) >= PARTITIONS)
-            await stack.enter_async_context(at_work(sync(log, HOURLY)))
-            await until(lambda: declarations(engine) >= 60)
-            assert set(engine.schedules) == {"billing/nightly", "reports/hourly"}
-        await until(lambda: set(engine.schedules) == {"reports/hourly"})
-    assert set(engine.schedules) == {"reports/hourly"}
-    await sync(log).run(asyncio.Event())  # without schedules, it ends by itself
-    assert not engine.schedules
 
 
 async def test_stop_ends_the_wait(log: ProbedLog, caplog: pytest.LogCaptureFixture) -> None:
@@ -80,8 +52,8 @@ async def test_rejected_schedule_is_logged_and_the_others_are_put(
     log: ProbedLog, engine: CoreEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     rejected = FromMars("billing/odd", "0 3 * * *", "send-invoice")
-    async with at_work(sync(log, rejected, NIGHTLY)):
-        await until(lambda: declarations(engine) >= 2 * PARTITIONS)
+    async with at_work(putting := sync(log, rejected, NIGHTLY)):
+        await until(putting.in_place.is_set)
     assert list(engine.schedules) == ["billing/nightly"]
     assert "An engine rejected the schedule billing/odd" in caplog.text
     assert "Mars/Phobos" in caplog.text

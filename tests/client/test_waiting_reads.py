@@ -10,7 +10,7 @@ from tests.providers.roles import reader_of
 from tests.providers.waiting import until
 
 import tidelog
-from tidelog import App, JobContext, ObserverContext, ProjectionBehind, Retry, Settings
+from tidelog import App, JobContext, ObserverContext, ProjectionBehind, Retry, Settings, Step, StrictContext
 from tidelog.client import read_scope
 from tidelog.log.port import LogUnavailable
 from tidelog_postgres.errors import ProjectionRefused
@@ -89,6 +89,26 @@ async def test_handlers_wait_for_the_projector_and_lose_neither_time_nor_an_atte
         assert [(job.state, job.attempt) for job in jobs] == [("Succeeded", 1)] * 5
         assert (seen, len(began)) == (["Cancelled"] * 5, 5)
         assert "reads" not in tidelog.health(app).problems
+
+
+async def test_the_timeout_of_a_step_rests_while_it_waits_and_continues_afterwards(postgres_dsn):
+    async with installation(postgres_dsn, postgres_dsn) as site:
+        seen = []
+
+        @site.app.job("read", queue=NEAR, retry=ONCE, timeout=2 * SHORT)
+        async def read(ctx: StrictContext, job_id: str) -> None:
+            async def look_up() -> None:
+                seen.append((await ctx.client.get(job_id)).state)
+                await asyncio.Event().wait()
+
+            await ctx.step(Step("look-up", timeout=SHORT), look_up)
+
+        reader = await site.client.enqueue(read.job(await cancelled_unseen(site)))
+        async with site.worker():
+            await until_waiting(site.app, 1)
+            async with site.projector():
+                assert "TimeoutError" in (await site.client.wait(reader)).terminal_cause
+        assert seen == ["Cancelled"]
 
 
 async def test_the_timeout_of_a_handler_continues_after_its_wait(postgres_dsn):

@@ -100,12 +100,30 @@ def test_an_application_without_workers_keeps_its_schedules(site):
 
 def test_the_schedules_of_clients_and_of_other_applications_stay(site):
     site.put("customer-7", actor=None)
-    site.put("hourly", actor="ann")
+    site.put("hourly", actor=None)
     site.start("blog", "digest", "nightly", application="app blog")
-    for worker, application in (("old", SHOP), ("blog", "app blog")):
-        site.declare(worker, application=application, leaves=True)
+    site.partition.restart()
+    site.declare("old", "nightly", "hourly")
+    site.declare("old", "nightly", "hourly", leaves=True)
+    site.declare("blog", application="app blog", leaves=True)
     site.declare("new", rounds=20)
     assert site.schedules == {"customer-7", "hourly", "digest", "nightly"}
+
+
+def test_an_application_that_is_renamed_takes_its_schedules_along(site):
+    site.start("renamed", "nightly", "hourly", application="app store")
+    site.declare("old", "nightly", "hourly")
+    site.declare("old", "nightly", "hourly", leaves=True)
+    site.declare("renamed", application="app store", leaves=True)
+    site.start("next", "hourly", application="app store")
+    assert site.schedules == {"hourly"}
+
+
+def test_a_worker_that_stops_before_its_first_round_has_declared_its_schedules():
+    site = Site()
+    site.put("nightly")
+    site.declare("short-lived", "nightly", leaves=True)
+    assert site.declare("next").removed == ("q/nightly",)
 
 
 def test_an_application_without_a_name_removes_only_the_schedules_of_its_job_types():
@@ -124,6 +142,8 @@ def test_a_worker_that_was_taken_for_gone_learns_what_it_must_put_again(site):
     assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
 
 
-def test_a_schedule_that_an_operator_has_removed_is_not_missing(site):
-    site.do(playing.remove_schedule("q/nightly"))
+def test_a_schedule_that_an_operator_has_removed_is_not_missing_even_after_a_takeover(site):
+    for name in ("nightly", "hourly"):
+        site.do(playing.remove_schedule(f"q/{name}"))
+    site.partition.restart()
     assert site.declare("old", "nightly", "hourly").missing == ()

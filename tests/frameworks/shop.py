@@ -124,6 +124,21 @@ async def enter_tenant_on_loop() -> None:
     await sync_to_async(enter_tenant.function)()
 
 
+@app.job("enter-tenant-in-own-loop", retry=ONCE)
+def enter_tenant_in_own_loop() -> None:
+    asyncio.run(sync_to_async(enter_tenant.function)())
+
+
+@app.job("tenant-in-own-loop", retry=ONCE)
+def tenant_in_own_loop() -> str | None:
+    return asyncio.run(sync_to_async(tenant.function)())
+
+
+@app.job("stuck", retry=ONCE, timeout=0.5)
+async def stuck() -> None:
+    await sync_to_async(query)("SELECT pg_sleep(3600)")
+
+
 @app.job("tenant", retry=ONCE)
 def tenant() -> str | None:
     return getattr(connection, "schema_name", None)

@@ -139,6 +139,18 @@ def test_a_tenant_does_not_pass_to_the_next_attempt(client, receipts):
     assert receipts() == list("aabbcc")
 
 
+def test_a_tenant_does_not_pass_on_through_the_event_loop_of_a_plain_handler(client):
+    run(client, "enter-tenant-in-own-loop")
+    assert run(client, "tenant-in-own-loop").output_value is None
+
+
+def test_a_timeout_ends_the_query_of_an_async_handler_and_its_connection(client, database):
+    job = client.wait(client.enqueue("stuck", {}))
+    assert job.terminal_cause == "TimedOut: the attempt took longer than 0.5 s."
+    sleeping = "SELECT FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(3600)'"
+    wait_until(lambda: not database.execute(sleeping).fetchall())
+
+
 def test_an_async_handler_has_a_thread_only_while_it_needs_one(client):
     before = run(client, "count-threads").output_value
     for _ in range(5):

@@ -47,7 +47,7 @@ def changes(patch):
 
 
 @pytest.mark.parametrize("patch", PATCHES, ids=lambda patch: str(changes(patch)))
-async def test_arguments_steps_and_calls_keep_the_unset_fields(patch):
+async def test_arguments_steps_calls_and_signals_keep_the_unset_fields(patch):
     app, seen = App(), []
 
     def read() -> Patch:
@@ -60,12 +60,52 @@ async def test_arguments_steps_and_calls_keep_the_unset_fields(patch):
     @app.job("update", retry=Retry(max_attempts=1))
     async def update(ctx: StrictContext, given: Patch, change: Change) -> None:
         found = await ctx.step("read", read), await ctx.call("child", child.job(given))
-        seen.extend((given, change.patches["a"][0], *found))
+        seen.extend((given, change.patches["a"][0], *found, await ctx.wait_for("edit", Patch, timeout=60)))
 
     async with Harness(app) as h:
-        await h.call(update.job(patch, Change({"a": [patch]})))
+        job_id = await h.enqueue(update.job(patch, Change({"a": [patch]})))
+        await h.signal_job(job_id, "edit", patch)
+        await h.run_until_idle()
     assert seen
     assert [changes(each) for each in seen] == [changes(patch)] * len(seen)
+
+
+async def test_an_argument_keeps_fields_with_other_defaults_unset():
+    class Ticket(BaseModel):
+        title: str = ""
+        status: Literal["open", "closed"] = "open"
+        address: Address = Field(default_factory=Address)
+        notes: list[str] = Field(default_factory=lambda: [])  # noqa: PIE807
+
+    app = App()
+
+    @app.job("edit")
+    async def edit(ticket: Ticket) -> dict[str, str]:
+        return changes(ticket)
+
+    async with Harness(app) as h:
+        assert await h.call(edit.job(Ticket(title="Help"))) == {"title": "Help"}
+
+
+async def test_a_recorded_value_holds_a_default_that_a_deploy_might_change():
+    app = App()
+
+    def locate() -> Address:
+        return Address()
+
+    child = app.job("child")(locate)
+
+    @app.job("ship")
+    async def ship(ctx: StrictContext) -> None:
+        await ctx.step("step", locate)
+        await ctx.call("call", child.job())
+        await ctx.wait_for("signal", Address, timeout=60)
+
+    async with Harness(app) as h:
+        await h.signal_job(job_id := await h.enqueue(ship.job()), "signal", Address())
+        await h.run_until_idle()
+        values = {step.name: step.value for step in await h.client.steps(job_id)}
+    assert [values[name] for name in ("step", "call", "signal")] == [{"city": "Bonn"}] * 3
 
 
 async def test_a_field_that_its_default_would_not_restore_is_sent():

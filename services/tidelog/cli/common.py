@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tidelog.client.client import Client
     from tidelog.settings import Settings
     from tidelog_events.identity import QueueName
+    from tidelog_events.states import JobState
     from tidelog_projections.projection import Projection
 
 
@@ -55,6 +56,20 @@ async def catch_up(settings: Settings, projection: Projection, queue: QueueName 
             "`tidelog projector` runs."
         )
     return True
+
+
+async def current_state(settings: Settings, job_id: str) -> JobState | None:
+    """The state of a job, to tell why a command had no effect. None also if Postgres cannot be read."""
+    from tidelog_events.identity import JobId, queue_of
+    from tidelog_projections.projection import Projection
+
+    try:
+        async with await Projection.connect(settings.postgres, retry_seconds=0) as projection:
+            await catch_up(settings, projection, queue_of(JobId(job_id)))
+            job = await projection.job(JobId(job_id))
+    except (TidelogError, OSError):
+        return None
+    return None if job is None else job.state
 
 
 def one_call(

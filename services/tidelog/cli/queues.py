@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import catch_up, current_state, read_settings
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -112,10 +112,20 @@ async def resume(
     target: QueueOrJobArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
 ) -> None:
     """Resume a paused queue or job."""
-    async with open_client(read_settings()) as client:
+    from tidelog.client.errors import NotPaused
+
+    async with open_client(settings := read_settings()) as client:
         if "/" in target:
-            await client.resume_job(target, actor=actor, timeout=timeout)
-            print_result("Resumed", {"job_id": target}, as_json=as_json)
+            try:
+                await client.resume_job(target, actor=actor, timeout=timeout)
+            except NotPaused as refusal:
+                if await current_state(settings, target) is None:
+                    raise
+                print_result(
+                    refusal.result.value, {"job_id": target, "message": str(refusal)}, as_json=as_json
+                )
+            else:
+                print_result("Resumed", {"job_id": target}, as_json=as_json)
         else:
             await client.resume_queue(target, actor=actor, timeout=timeout)
             print_result("Ok", {"queue": target}, as_json=as_json)

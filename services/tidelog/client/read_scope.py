@@ -9,7 +9,8 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
@@ -30,7 +31,7 @@ _SLOW_SECONDS: Final = 0.25
 _PROBLEM_SECONDS: Final = 5.0
 """Operators are told of a longer wait. A projector that is replaced in a deploy is back by then."""
 
-_lock: Final = threading.Lock()
+_lock: Final = threading.RLock()
 _reminder: Final = Reminder()
 _problems: Final[dict[ReadScope, str]] = {}
 
@@ -111,7 +112,53 @@ class ReadScope:
         _logger.log(_reminder.log_level, "%s", waiting_readers())
 
 
+class _TimedReads(ReadScope):
+    """The reads within a timeout, which rests while they wait."""
+
+    def __init__(self, outer: ReadScope, timeout: asyncio.Timeout) -> None:
+        super().__init__(outer.since)
+        self._outer = outer
+        self._timeout = timeout
+        self._loop = asyncio.get_running_loop()
+        self._left = 0.0
+
+    def should_stop(self) -> bool:
+        return self._timeout.expired() or self._outer.should_stop()
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        self._outer._count_waiting(1 if is_waiting else -1)  # noqa: SLF001
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._pause if is_waiting else self._resume)
+
+    def on_problem(self, problem: str | None) -> None:
+        self._outer.on_problem(problem)
+
+    def _pause(self) -> None:
+        self._left = (self._timeout.when() or 0.0) - self._loop.time()
+        self._reschedule(None)
+
+    def _resume(self) -> None:
+        self._reschedule(self._loop.time() + self._left)
+
+    def _reschedule(self, when: float | None) -> None:
+        with suppress(RuntimeError):  # the block has ended, or its time is over
+            self._timeout.reschedule(when)
+
+
 read_scope: Final[ContextVar[ReadScope | None]] = ContextVar("tidelog_read_scope", default=None)
+
+
+@asynccontextmanager
+async def timeout_without_waits(seconds: float) -> AsyncIterator[None]:
+    """As `asyncio.timeout`, but the time in which the block's reads wait for the tables does not count."""
+    async with asyncio.timeout(seconds) as timeout:
+        outer = read_scope.get()
+        token = read_scope.set(None if outer is None else _TimedReads(outer, timeout))
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+                read_scope.reset(token)
 
 
 def waiting_readers() -> str:

@@ -13,12 +13,13 @@ import gc
 import inspect
 import logging
 import sys
+import threading
 import traceback
-from collections.abc import Awaitable, Collection, Iterator
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from contextvars import ContextVar, Token
+from typing import Any, Final, Self, TypeVar
 
 from tidelog.util.transactions import atomic_blocks
 
@@ -49,8 +50,14 @@ def own_connections() -> Iterator[None]:
     of_test = _opened() if in_harness.get() else []
     _drop_connections(keep=of_test)
     try:
-        with ending_atomic():
-            yield
+        with ending_atomic(), _AttemptThread() as thread:  # for a handler that calls `asyncio.run`
+            try:
+                yield
+            except BaseException as error:
+                thread.end(error)
+                raise
+            if (ended := thread.end(None)) is not None:
+                _refuse_return_inside_atomic(ended.result())
     finally:
         _drop_connections(keep=of_test)
 
@@ -74,29 +81,86 @@ def ending_atomic() -> Iterator[None]:
 async def await_with_own_connections(handler: Awaitable[T]) -> T:
     """Await a handler whose calls of `sync_to_async` have a thread of their own, as those of a view have.
 
-    asgiref starts that thread at the first call, so a handler that never queries has none. A handler that
-    fails does not wait for the thread, which may be stuck in the very query that has timed out.
+    The handler ends only with that thread, so that abandoned threads and their connections cannot pile up.
 
     Raises:
         RuntimeError: the handler has returned inside `atomic`.
     """
-    if in_harness.get():
-        return await handler
-    asgiref = sys.modules["asgiref.sync"]
-    context = asgiref.ThreadSensitiveContext()
-    # `async with` would join the context of a request or another attempt that this task has inherited.
-    token = asgiref.SyncToAsync.thread_sensitive_context.set(context)
-    try:
-        value = await handler
-    except BaseException as error:
-        _end_thread(context, error)
-        raise
-    finally:
-        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-            asgiref.SyncToAsync.thread_sensitive_context.reset(token)
-    if (ended := _end_thread(context, None)) is not None:
-        _refuse_return_inside_atomic(await asyncio.shield(asyncio.wrap_future(ended)))
+    with _AttemptThread() as thread:
+        try:
+            value = await handler
+        except BaseException as error:
+            if (ended := thread.end(error)) is not None and type(error) is not GeneratorExit:
+                await asyncio.shield(asyncio.wrap_future(ended))
+            raise
+        if (ended := thread.end(None)) is not None:
+            _refuse_return_inside_atomic(await asyncio.shield(asyncio.wrap_future(ended)))
     return value
+
+
+class _AttemptThread(Executor):
+    """Within its block, it runs the calls of `sync_to_async`. The first call starts the thread."""
+
+    _pool: ThreadPoolExecutor | None = None
+    _token: Token[Any] | None = None
+
+    def __enter__(self) -> Self:
+        if not in_harness.get():
+            asgiref = sys.modules["asgiref.sync"]
+            # `async with` would join the context of a request or another attempt that this one has inherited.
+            context = self._context = asgiref.ThreadSensitiveContext()
+            asgiref.SyncToAsync.context_to_thread_executor[context] = self
+            self._token = asgiref.SyncToAsync.thread_sensitive_context.set(context)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._token is not None:
+            with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+                self._token.var.reset(self._token)
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        if self._pool is None:
+            self._wrappers: list[Any] = []
+            self._pool = ThreadPoolExecutor(1, initializer=self._note_connections)
+        self._last_call = self._pool.submit(function, *args, **kwargs)
+        return self._last_call
+
+    def end(self, error: BaseException | None) -> Future[list[str]] | None:
+        """Let the thread clean up and end. After an error, its query is cancelled. None without a thread."""
+        if self._token is not None:
+            del sys.modules["asgiref.sync"].SyncToAsync.context_to_thread_executor[self._context]
+        if self._pool is None:
+            return None
+        cancelling = None
+        if error is not None and (self._last_call.cancelled() or not self._last_call.done()):
+            cancelling = threading.Thread(target=_cancel_queries, args=(self._wrappers,), daemon=True)
+            cancelling.start()
+
+        def clean_up() -> list[str]:
+            if cancelling is not None:  # or it might hit the next user of a pooled connection
+                cancelling.join()
+            try:
+                return _roll_back_open_blocks({}, error)
+            finally:
+                _drop_connections(keep=())
+
+        try:
+            return self._pool.submit(clean_up)
+        finally:
+            self._pool.shutdown(wait=False)
+
+    def _note_connections(self) -> None:
+        """Only the thread itself can find its wrappers. Creating them opens no connection."""
+        if (connections := _connections()) is not None:
+            self._wrappers += connections.all()
+
+
+def _cancel_queries(wrappers: list[Any]) -> None:
+    """It may block, since the drivers for Postgres open a connection for that. MySQL's have no such call."""
+    for wrapper in wrappers:
+        with suppress(Exception):  # the connection is closed by now, or was never opened
+            driver = wrapper.connection
+            driver.interrupt() if wrapper.vendor == "sqlite" else driver.cancel()
 
 
 def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:
@@ -114,25 +178,6 @@ def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:
                     " `max_size`.",
                     *(slots, size, alias, "Pages and jobs" if serves_pages else "Jobs"),
                 )
-
-
-def _end_thread(context: object, error: BaseException | None) -> Future[list[str]] | None:
-    """Let the thread of an async handler clean up and end. None if the handler has started no thread."""
-    executor = sys.modules["asgiref.sync"].SyncToAsync.context_to_thread_executor.pop(context, None)
-    if executor is None:
-        return None
-
-    def clean_up() -> list[str]:
-        try:
-            return _roll_back_open_blocks({}, error)
-        finally:
-            _drop_connections(keep=())
-
-    try:
-        ended: Future[list[str]] = executor.submit(clean_up)
-    finally:
-        executor.shutdown(wait=False)
-    return ended
 
 
 def _roll_back_open_blocks(depths: dict[Any, int], error: BaseException | None) -> list[str]:

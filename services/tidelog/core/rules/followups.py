@@ -139,6 +139,10 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
     job_id = command.job_id
     if job_id is None:
         raise ValueError("a follow-up has no job id")
+    if _has_other_type(state, job_id, command.wire_name):  # its sender has succeeded already
+        decision.warnings += (
+            f"The follow-up {job_id} never runs, because a job of another type has its id.",
+        )
     if link is None:
         if not state.is_taken(job_id):
             create_job(decision, command, job_id, {}, worker_id=message.worker_id)

@@ -63,13 +63,11 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
     An unchanged definition writes nothing, because workers put their schedules at every start.
     """
     existing = decision.state.schedules.get(command.schedule_id)
-    if existing is not None and existing.declared_by and command.actor not in existing.declared_by:
-        existing.declared_by = {}  # it is a client's now, unless a worker declares it again
-        decision.state.schedules.changed[command.schedule_id] = None
+    former_owner = None if existing is None else existing.application
     retry, is_pinned = stored_retry(command.retry)
     command = replace(command, retry=retry)
     if existing is not None and existing.error is None and _is_same(existing, command):
-        _pin_retry(decision.state, command.schedule_id, is_pinned=is_pinned)
+        _note_put(decision.state, command, former_owner, is_pinned=is_pinned)
         decision.reply(command, Result.OK)
         return
     cron = read_cron(command.cron, command.time_zone, decision.state.schedule_index.zones)
@@ -88,15 +86,21 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
             next_due=next_due,
         )
     )
-    _pin_retry(decision.state, command.schedule_id, is_pinned=is_pinned)
+    _note_put(decision.state, command, former_owner, is_pinned=is_pinned)
     decision.reply(command, Result.OK)
 
 
-def _pin_retry(state: PartitionState, schedule_id: ScheduleId, *, is_pinned: bool) -> None:
-    schedule = state.schedules[schedule_id]
-    if schedule.pinned_retry != is_pinned:
-        schedule.pinned_retry = is_pinned
-        state.schedules.changed[schedule_id] = None
+def _note_put(
+    state: PartitionState, command: PutSchedule, former_owner: str | None, *, is_pinned: bool
+) -> None:
+    """Store what no event says about a put."""
+    schedule, actor = state.schedules[command.schedule_id], command.actor or ""
+    owner = None if actor == (schedule.put_by or "") else actor
+    declared_by = schedule.declared_by if actor == former_owner else None
+    if (schedule.pinned_retry, schedule.owner, schedule.declared_by) != (is_pinned, owner, declared_by):
+        schedule.pinned_retry, schedule.owner, schedule.declared_by = is_pinned, owner, declared_by
+        state.schedules.changed[command.schedule_id] = None
+    state.schedule_index.undeclared.discard(command.schedule_id)
 
 
 def _is_same(schedule: ScheduleRecord, command: PutSchedule) -> bool:

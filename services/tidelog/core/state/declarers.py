@@ -29,9 +29,6 @@ class Declarers:
         self._rounds = {worker: deque([0], _SILENT_ROUNDS) for worker in workers}
         """The numbers of each worker's latest declarations."""
 
-    def __contains__(self, worker_id: object) -> bool:
-        return worker_id in self._rounds
-
     def hear(self, worker_id: WorkerId) -> list[WorkerId]:
         """Count a declaration. Returns the workers that have been silent for too long."""
         self._count += 1

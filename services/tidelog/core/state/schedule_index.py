@@ -22,12 +22,19 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
         pinned_retry: whether the last `put_schedule` named the default policy explicitly, so that its jobs
             keep that policy. Only the events of the jobs show this: the definition's `retry` is the same
             either way.
-        declared_by: the applications whose code declares it, each with its workers that are not known to be
-            gone. Empty for the schedule of a client.
+        owner: the `actor` of the last `put_schedule`, if that has changed nothing, and so is not `put_by`.
+        declared_by: the workers of its application that declare it, and are not known to be gone. None if no
+            worker has declared it since it became that application's, as for the schedule of a client.
     """
 
     pinned_retry: bool = False
-    declared_by: dict[str, list[WorkerId]] = {}  # noqa: RUF012  msgspec copies it
+    owner: str | None = None
+    declared_by: list[WorkerId] | None = None
+
+    @property
+    def application(self) -> str:
+        """The `actor` of the last `put_schedule`. It is empty if that had none."""
+        return (self.put_by or "") if self.owner is None else self.owner
 
 
 def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:
@@ -46,6 +53,8 @@ class ScheduleIndex:
         live: the number of jobs that have not ended, by schedule. Removed schedules are included.
         timers: when each schedule is due next.
         declarers: the workers of each application that has declared its schedules since the takeover.
+        undeclared: the schedules that were removed since then because nobody declared them. A worker that
+            still does puts them again, unlike those that an operator has removed.
     """
 
     zones: ZoneDatabase = BUNDLED
@@ -53,6 +62,7 @@ class ScheduleIndex:
     live: dict[ScheduleId, int] = field(default_factory=dict)
     timers: Timers[ScheduleId] = field(default_factory=Timers)
     declarers: dict[str, Declarers] = field(default_factory=dict, compare=False)
+    undeclared: set[ScheduleId] = field(default_factory=set, compare=False)
 
     @property
     def is_outdated(self) -> bool:

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from tidelog.client.read_scope import timeout_without_waits
 from tidelog.handler.django_connections import ending_atomic, uses_django
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.errors import StepFailed
@@ -240,7 +241,7 @@ class StepOperation(StrictOperation):
         try:
             if self._step.timeout is None:
                 return await value
-            async with asyncio.timeout(in_seconds(self._step.timeout)):
+            async with timeout_without_waits(in_seconds(self._step.timeout)):
                 return await value
         finally:
             self._cancellable = None
