@@ -151,9 +151,10 @@ class Actor:
         self._check_parents_are_known(jobs, results)
 
     def _check_parents_are_known(self, jobs, results):
-        """Unless they were purged, lost by retention, or may have waited for parents themselves."""
+        """Unless they were purged, lost by retention, refused at first, or may have waited for parents."""
         known = {job.job_id for job, result in zip(jobs, results, strict=True) if result == job.job_id}
         known -= {job.job_id for job in jobs if job.parents or job.command_id in self.ledger.may_be_lost}
+        known -= {job.job_id for job in jobs if job.command().unique_key is not None}
         known -= {job_id for fold in self.ledger.folds for job_id in fold.purged}
         for job, result in zip(jobs, results, strict=True):
             if isinstance(result, UnknownParent) and known.issuperset(job.parents):
