@@ -59,7 +59,7 @@ async def catch_up(settings: Settings, projection: Projection, queue: QueueName 
 
 
 async def current_state(settings: Settings, job_id: str) -> JobState | None:
-    """The state of a job, to tell why a command had no effect. None also if Postgres cannot be read."""
+    """The state of a job, to tell why a command had no effect. None too if Postgres cannot be read."""
     from tidelog_events.identity import JobId, queue_of
     from tidelog_projections.projection import Projection
 
