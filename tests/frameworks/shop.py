@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import django
@@ -27,7 +28,8 @@ settings.configure(
             "NAME": address.pop("dbname"),
             "CONN_MAX_AGE": None,
             "OPTIONS": {**address, "application_name": "shop"},
-        }
+        },
+        "unused": {"ENGINE": "a_driver_that_is_not_installed"},
     },
 )
 django.setup()
@@ -135,8 +137,9 @@ def tenant_in_own_loop() -> str | None:
 
 
 @app.job("stuck", retry=ONCE, timeout=0.5)
-async def stuck() -> None:
-    await sync_to_async(query)("SELECT pg_sleep(3600)")
+async def stuck(patience: float | None = None) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(sync_to_async(query)("SELECT pg_sleep(3600)"), patience)
 
 
 @app.job("tenant", retry=ONCE)

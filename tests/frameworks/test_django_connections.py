@@ -21,6 +21,9 @@ from django.test.runner import DiscoverRunner
 
 import shop
 from tidelog.testing import Harness
+from django.conf import settings
+
+del settings.DATABASES["unused"]  # the runner of tests loads every backend
 
 
 @shop.app.job("share")
@@ -144,8 +147,9 @@ def test_a_tenant_does_not_pass_on_through_the_event_loop_of_a_plain_handler(cli
     assert run(client, "tenant-in-own-loop").output_value is None
 
 
-def test_a_timeout_ends_the_query_of_an_async_handler_and_its_connection(client, database):
-    job = client.wait(client.enqueue("stuck", {}))
+@pytest.mark.parametrize("patience", [None, 0.1])
+def test_a_timeout_ends_the_query_of_an_async_handler_and_its_connection(client, database, patience):
+    job = client.wait(client.enqueue("stuck", {"patience": patience}))
     assert job.terminal_cause == "TimedOut: the attempt took longer than 0.5 s."
     sleeping = "SELECT FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(3600)'"
     wait_until(lambda: not database.execute(sleeping).fetchall())

@@ -47,7 +47,7 @@ def changes(patch):
 
 
 @pytest.mark.parametrize("patch", PATCHES, ids=lambda patch: str(changes(patch)))
-async def test_arguments_steps_calls_and_signals_keep_the_unset_fields(patch):
+async def test_arguments_steps_and_calls_keep_the_unset_fields(patch):
     app, seen = App(), []
 
     def read() -> Patch:
@@ -60,12 +60,10 @@ async def test_arguments_steps_calls_and_signals_keep_the_unset_fields(patch):
     @app.job("update", retry=Retry(max_attempts=1))
     async def update(ctx: StrictContext, given: Patch, change: Change) -> None:
         found = await ctx.step("read", read), await ctx.call("child", child.job(given))
-        seen.extend((given, change.patches["a"][0], *found, await ctx.wait_for("edit", Patch, timeout=60)))
+        seen.extend((given, change.patches["a"][0], *found))
 
     async with Harness(app) as h:
-        job_id = await h.enqueue(update.job(patch, Change({"a": [patch]})))
-        await h.signal_job(job_id, "edit", patch)
-        await h.run_until_idle()
+        await h.call(update.job(patch, Change({"a": [patch]})))
     assert seen
     assert [changes(each) for each in seen] == [changes(patch)] * len(seen)
 
@@ -99,13 +97,12 @@ async def test_a_recorded_value_holds_a_default_that_a_deploy_might_change():
     async def ship(ctx: StrictContext) -> None:
         await ctx.step("step", locate)
         await ctx.call("call", child.job())
-        await ctx.wait_for("signal", Address, timeout=60)
 
     async with Harness(app) as h:
-        await h.signal_job(job_id := await h.enqueue(ship.job()), "signal", Address())
+        job_id = await h.enqueue(ship.job())
         await h.run_until_idle()
         values = {step.name: step.value for step in await h.client.steps(job_id)}
-    assert [values[name] for name in ("step", "call", "signal")] == [{"city": "Bonn"}] * 3
+    assert [values[name] for name in ("step", "call")] == [{"city": "Bonn"}] * 2
 
 
 async def test_a_field_that_its_default_would_not_restore_is_sent():
@@ -142,3 +139,28 @@ async def test_a_call_that_was_recorded_with_all_fields_continues(monkeypatch):
         assert "email" in h.jobs(wire_name="child")[0].payload_value["given"]
         await h.advance(120)
         h.assert_state(job_id, "Succeeded")
+
+
+async def test_unset_fields_still_tell_the_classes_of_a_union_apart():
+    class Approve(BaseModel):
+        comment: str | None = None
+
+    class Reject(BaseModel):
+        reason: str | None = None
+
+    app, seen = App(), []
+
+    def decide() -> Approve | Reject:
+        return Reject()
+
+    child = app.job("child")(decide)
+
+    @app.job("review")
+    async def review(ctx: StrictContext, given: Approve | Reject) -> None:
+        found = await ctx.step("step", decide), await ctx.call("call", child.job())
+        seen.extend((given, *found, await ctx.wait_for("signal", Approve | Reject, timeout=60)))
+
+    async with Harness(app) as h:
+        await h.signal_job(await h.enqueue(review.job(Reject())), "signal", Reject())
+        await h.run_until_idle()
+    assert seen == [Reject()] * 4

@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 _logger: Final = logging.getLogger(__name__)
 
+_CANCEL_SECONDS: Final = 5.0
 _DEFAULT_POOL_SIZE: Final = 4
 """That of psycopg's pool."""
 
@@ -89,12 +90,13 @@ async def await_with_own_connections(handler: Awaitable[T]) -> T:
     with _AttemptThread() as thread:
         try:
             value = await handler
-        except BaseException as error:
-            if (ended := thread.end(error)) is not None and type(error) is not GeneratorExit:
-                await asyncio.shield(asyncio.wrap_future(ended))
+        except GeneratorExit as error:  # the garbage collector allows no wait
+            thread.end(error)
             raise
-        if (ended := thread.end(None)) is not None:
-            _refuse_return_inside_atomic(await asyncio.shield(asyncio.wrap_future(ended)))
+        except BaseException as error:
+            await thread.wait_for_end(error)
+            raise
+        _refuse_return_inside_atomic(await thread.wait_for_end(None))
     return value
 
 
@@ -103,6 +105,7 @@ class _AttemptThread(Executor):
 
     _pool: ThreadPoolExecutor | None = None
     _token: Token[Any] | None = None
+    _cancelling: threading.Thread | None = None
 
     def __enter__(self) -> Self:
         if not in_harness.get():
@@ -131,14 +134,12 @@ class _AttemptThread(Executor):
             del sys.modules["asgiref.sync"].SyncToAsync.context_to_thread_executor[self._context]
         if self._pool is None:
             return None
-        cancelling = None
-        if error is not None and (self._last_call.cancelled() or not self._last_call.done()):
-            cancelling = threading.Thread(target=_cancel_queries, args=(self._wrappers,), daemon=True)
-            cancelling.start()
+        if error is not None:
+            self._cancel_query()
 
         def clean_up() -> list[str]:
-            if cancelling is not None:  # or it might hit the next user of a pooled connection
-                cancelling.join()
+            if self._cancelling is not None:  # or it might hit the next user of a pooled connection
+                self._cancelling.join()
             try:
                 return _roll_back_open_blocks({}, error)
             finally:
@@ -149,18 +150,40 @@ class _AttemptThread(Executor):
         finally:
             self._pool.shutdown(wait=False)
 
+    async def wait_for_end(self, error: BaseException | None) -> list[str]:
+        """As `end`. A cancellation of this wait cancels the thread's query, and the wait continues."""
+        if (ended := self.end(error)) is None:
+            return []
+        waiting = asyncio.wrap_future(ended)
+        try:
+            return await asyncio.shield(waiting)
+        except asyncio.CancelledError:
+            self._cancel_query()
+            await asyncio.shield(waiting)
+            raise
+
+    def _cancel_query(self) -> None:
+        if self._last_call.cancelled() or not self._last_call.done():
+            cancelling = threading.Thread(target=_cancel_queries, args=(self._wrappers,), daemon=True)
+            cancelling.start()
+            self._cancelling = cancelling
+
     def _note_connections(self) -> None:
         """Only the thread itself can find its wrappers. Creating them opens no connection."""
-        if (connections := _connections()) is not None:
-            self._wrappers += connections.all()
+        connections = _connections()
+        for alias in connections or ():
+            with suppress(Exception):  # the driver of an unused database may be missing
+                self._wrappers.append(connections[alias])
 
 
 def _cancel_queries(wrappers: list[Any]) -> None:
-    """It may block, since the drivers for Postgres open a connection for that. MySQL's have no such call."""
+    """Other drivers have no such call, or hold the interpreter lock while they wait for the server."""
     for wrapper in wrappers:
-        with suppress(Exception):  # the connection is closed by now, or was never opened
-            driver = wrapper.connection
-            driver.interrupt() if wrapper.vendor == "sqlite" else driver.cancel()
+        with suppress(Exception):  # the connection is closed by now, or the driver is another one
+            if wrapper.vendor == "sqlite":
+                wrapper.connection.interrupt()
+            elif sys.modules["psycopg"].capabilities.has_cancel_safe():
+                wrapper.connection.cancel_safe(timeout=_CANCEL_SECONDS)
 
 
 def warn_of_small_pools(slots: int, *, serves_pages: bool) -> None:

@@ -99,7 +99,7 @@ class SignalMethods(ClientBase):
         timeout = in_seconds(timeout)
         command = check_command(SignalJob, job_id=job_id, name=name, actor=actor, command_id=command_id)
         try:
-            text = value_type(Any).encode_without_unset(payload)
+            text = value_type(Any).encode(payload)
         except UnfitValue as error:
             raise InvalidCommand("payload", f"payload {error}") from None
         place = Place(f"signal:{name}", queue_of(command.job_id))

@@ -33,7 +33,9 @@ def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
         _forget(state, application, worker_id)
         decision.reply(command, Result.OK, DeclarationReply)
         return
-    for silent in declarers.hear(worker_id):
+    for silent in (
+        declarers.hear(worker_id) if declarers.schedules else ()
+    ):  # others never say that they leave
         _forget(state, application, silent)
     others = [
         each
