@@ -1,19 +1,16 @@
 """Handlers that read other jobs, beside an earlier commit: `python -m bench.reads COMMIT`.
 
 A worker of each version works off the same backlogs in turn. They share the engine and the projector of this
-checkout, with the default delay. For the last backlog, the projector is stopped. The worker of the commit
-8a18f592 does not catch up with the log, so a comparison with it shows what that costs.
+checkout, with the default delay. The worker of the commit 8a18f592 does not catch up with the log, so a
+comparison with it shows what that costs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -52,7 +49,6 @@ async def read(ctx: JobContext, job_id: str | None) -> None:
 class _Backlog(NamedTuple):
     title: str
     job_id: str | None
-    is_stalled: bool = False
 
 
 class _Drain(NamedTuple):
@@ -77,35 +73,22 @@ async def _backlogs(site: Installation) -> list[_Backlog]:
         _Backlog("a waiting job in a quiet partition", far),
         _Backlog("a cancelled job in the backlog's partition", failed),
         _Backlog("a waiting job in the backlog's partition", near),
-        _Backlog("the same, while the projector is stalled", near, is_stalled=True),
     ]
-
-
-@contextmanager
-def _stopped(role: RunningRole) -> Iterator[None]:
-    os.kill(role.pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(role.pid, signal.SIGCONT)
 
 
 async def _drain(
     site: Installation, worker: RunningRole, projector: RunningProjector, backlog: _Backlog, jobs: int
 ) -> _Drain:
-    """In a stall, the time begins with the first success, since the worker must first learn of the stall."""
     await site.client.pause_queue(QUEUE)
     new = [NewJob("read", {"job_id": backlog.job_id}, queue=QUEUE) for _ in range(jobs)]
     await site.client.enqueue_many(new, timeout=300)
     await projector.reach(await site.end_offset(site.topics.transitions))
     watch = await site.watch()
     worker_used, projector_used = worker.cpu_seconds, projector.role.cpu_seconds
-    with _stopped(projector.role) if backlog.is_stalled else nullcontext():
-        await site.client.resume_queue(QUEUE)
-        left = jobs - len(await watch.succeeded(1, worker)) if backlog.is_stalled else jobs
-        began = time.perf_counter()
-        await watch.succeeded(left, site.engine, worker)
-        rate = left / (time.perf_counter() - began)
+    await site.client.resume_queue(QUEUE)
+    began = time.perf_counter()
+    await watch.succeeded(jobs, site.engine, worker)
+    rate = jobs / (time.perf_counter() - began)
     await projector.reach(watch.offset)
     await watch.close()
     return _Drain(rate, worker.cpu_seconds - worker_used, projector.role.cpu_seconds - projector_used)
@@ -122,7 +105,7 @@ async def _measure(address: str, earlier: Path, jobs: int, rounds: int, options:
                 async with running(
                     arguments, site.address, site.topics, site.folder, PYTHONPATH=paths[version]
                 ) as worker:
-                    await _drain(site, worker, projector, backlogs[-2], _WARM_UP_JOBS)
+                    await _drain(site, worker, projector, backlogs[-1], _WARM_UP_JOBS)
                     for backlog in backlogs:
                         drains[backlog, version].append(await _drain(site, worker, projector, backlog, jobs))
     for backlog in backlogs:
