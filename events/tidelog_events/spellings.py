@@ -148,5 +148,5 @@ def matching_tags(text: str) -> tuple[str | tuple[str, str], ...]:
 
     The key may have one too: `a=b=c` is a pair in two ways.
     """
-    pairs = [(text[: found.start()], text[found.end() :]) for found in re.finditer("=", text)]
-    return (text, *(pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)))
+    places = range(max(1, len(text) - 1 - MAX_TAG_CHARS), min(len(text) - 1, MAX_TAG_CHARS + 1))
+    return (text, *((text[:at], text[at + 1 :]) for at in places if text[at] == "="))

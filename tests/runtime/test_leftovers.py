@@ -37,10 +37,10 @@ THREAD = "threading.Thread(target=call_bank, name='poller').start()\n"
 SMALL_POOL = "asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))"
 
 
-def start(installation, code, role, *options):
+def start(installation, code, role, *options, grace_seconds=1):
     with (installation.folder / "shop.py").open("a") as file:
         file.write(APP + code)
-    return installation.start(role, "shop:app", "--grace-seconds=1", *options)
+    return installation.start(role, "shop:app", f"--grace-seconds={grace_seconds}", *options)
 
 
 def test_a_retired_worker_names_its_threads_ends_its_children_and_runs_its_exit_handlers(installation):
@@ -88,7 +88,7 @@ def test_threads_and_exit_handlers_still_finish_their_work(installation):
         ".start()\n"
         "atexit.register(lambda: time.sleep(5) or print(Path('calls').exists()))"
     )
-    with start(installation, code, "worker", "--grace-seconds=25") as worker:
+    with start(installation, code, "worker", grace_seconds=25) as worker:
         worker.expect("serves the queues")
         worker.stop()
         assert worker.output() == "True\n"
