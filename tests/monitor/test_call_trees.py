@@ -187,11 +187,11 @@ def test_a_quarantined_child_needs_a_worker_before_its_caller_is_requeued(site: 
     )
 
 
-def test_no_repair_is_promised_for_a_failure_that_the_caller_has_caught(site: Site) -> None:
+def test_a_caller_whose_fallback_has_failed_is_repaired_without_the_call_that_it_has_caught(
+    site: Site,
+) -> None:
     site.installation.enqueue("falls-back", "front/pays", {})
-    assert "card" not in reason(site, "front/pays", "ended", "Failed calls: 'voucher'")["sentence"]
-    assert "front/pays" not in reason(site, "vault/card", "ended", "done the work in another way")["sentence"]
-    assert reason(site, "vault/card", "called")["details"]["topmost"] is None
+    reason(site, "front/pays", "ended", "'voucher' (vault/voucher, DeadLettered)")
     assert reason(site, "vault/voucher", "called")["details"]["topmost"] == "front/pays"
     assert site.installation.run("purge", "vault/voucher").exit_code == 0
     (site.installation.folder / "fixed-voucher").touch()
@@ -199,6 +199,7 @@ def test_no_repair_is_promised_for_a_failure_that_the_caller_has_caught(site: Si
     assert "If all its earlier work was undone, start over" in advice["sentence"]
     assert follow(site, advice, without="rerun front/pays") == ["requeue front/pays"]
     succeeds(site, "front/pays")
+    assert site.installation.events("vault/card").count("leased") == 1
 
 
 def test_cancelled_children_are_explained(site: Site) -> None:
@@ -270,7 +271,8 @@ def test_a_caller_shows_no_more_of_its_children_than_the_user_may_see(site: Site
     reason(site, job, "awaiting_calls", "2 calls")
     with site.api(f"some-{tag}", scopes) as api, site.api(f"all-{tag}", "all") as everything:
         before = api.get(f"/api/v1/jobs/{job}/why").text
-        assert site.installation.run("reschedule", f"front/near-{tag}").exit_code == 0
+        for child in (f"front/near-{tag}", f"vault/late-{tag}"):
+            assert site.installation.run("reschedule", child).exit_code == 0
         reason(site, job, "ended")
         seen, whole = (
             "".join(each.get(path).raise_for_status().text for path in paths) for each in (api, everything)
@@ -341,7 +343,7 @@ def test_a_rebuild_keeps_calls_and_the_audit_has_only_commands(site: Site) -> No
     tidelog = site.installation
     tidelog.enqueue("calls", "front/kept", {"children": {"flaky": FAILS}})
     follow(site, reason(site, "front/kept", "ended"))
-    wait_until(lambda: len(tidelog.json("steps", "front/kept")["steps"]) == 4)
+    wait_until(lambda: len(tidelog.json("steps", "front/kept")["steps"]) == 5)
     reason(site, "front/kept", "ended")
     before = tidelog.json("steps", "front/kept"), tidelog.job("vault/flaky")["caller"]
     with site.api("audit", "all") as api:

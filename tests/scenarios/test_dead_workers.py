@@ -66,7 +66,8 @@ def test_jobs_that_kill_their_worker_do_not_stop_others(own_postgres) -> None:
             dead, *others = asyncio.run(run_jobs())
             workers.signal(signal.SIGTERM)
             assert workers.end() == 0
-    assert (dead.state, dead.attempt) == (JobState.DEAD_LETTERED, 3)
-    assert dead.terminal_cause == "Lease expired on attempt 3 (attempt ceiling reached)."
+    # A busy worker may release the suspect unstarted, which does not count as an attempt.
+    assert (dead.state, dead.attempt - dead.returned) == (JobState.DEAD_LETTERED, 3), dead
+    assert dead.terminal_cause == f"Lease expired on attempt {dead.attempt} (attempt ceiling reached)."
     assert {job.state for job in others} == {JobState.SUCCEEDED}
     assert all(job.attempt > 1 for job in others[-2:])

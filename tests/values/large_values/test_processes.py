@@ -463,7 +463,7 @@ def test_jobs_wait_while_an_s3_server_is_away(open_site, monkeypatch):
             monkeypatch.setenv(f"AWS_{name}", value)
         site = open_site("postgres", "s3://shop/jobs")
         client, job = site.client, site.app.shout.job(text="s" * 10_000_000)
-        with pytest.raises(StoreUnavailable, match="Check the URL.*run `tidelog init`"):
+        with pytest.raises(StoreUnavailable, match=r"Check the URL.*run `tidelog init`"):
             client.enqueue(job)
         assert httpx.put(f"{endpoint}/shop").is_success
         assert site.cli.run("init").exit_code == 0
