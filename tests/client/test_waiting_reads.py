@@ -4,6 +4,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
+from prometheus_client import REGISTRY
 from tests.at_work import BOUND
 from tests.client.test_fresh_reads import FAR, HOUR, NEAR, first, installation
 from tests.providers.roles import reader_of
@@ -89,6 +90,24 @@ async def test_handlers_wait_for_the_projector_and_lose_neither_time_nor_an_atte
         assert [(job.state, job.attempt) for job in jobs] == [("Succeeded", 1)] * 5
         assert (seen, len(began)) == (["Cancelled"] * 5, 5)
         assert "reads" not in tidelog.health(app).problems
+
+
+async def test_the_metric_of_the_alert_counts_the_waiting_handlers(postgres_dsn):
+    def waiting():
+        return REGISTRY.get_sample_value("tidelog_worker_waiting_readers")
+
+    async with installation(postgres_dsn, postgres_dsn) as site:
+
+        @site.app.job("read", queue=NEAR)
+        async def read(ctx: JobContext, job_id: str) -> None:
+            await asyncio.gather(ctx.client.get(job_id), ctx.client.get(job_id))
+
+        job = read.job(await cancelled_unseen(site))
+        await site.client.enqueue_many([job, job])
+        async with tidelog.running(site.app, only_worker=True, metrics=True, queues=[NEAR]):
+            await until(lambda: waiting() == 2, BOUND)
+            async with site.projector():
+                await until(lambda: waiting() == 0, BOUND)
 
 
 async def test_the_timeout_of_a_step_rests_while_it_waits_and_continues_afterwards(postgres_dsn):

@@ -87,6 +87,12 @@ def test_only_a_lasting_halt_of_a_source_raises_an_alert(check, alert, name) -> 
     check(alert, series, {3: [], 35: ['{observer="stuck"}'], 45: []})
 
 
+def test_waiting_readers_raise_an_alert_within_a_minute(check) -> None:
+    check(
+        "TidelogHandlersWaitForTables", {"worker_waiting_readers": "0x9 3x9 0x9"}, {9: [], 11: ["{}"], 22: []}
+    )
+
+
 @pytest.mark.parametrize(
     ("failures", "slots", "fires"),
     [
