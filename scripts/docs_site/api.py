@@ -125,7 +125,9 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
         for name, member in vars(base).items():
             member = member.__func__ if isinstance(member, (classmethod, staticmethod)) else member
             is_documented = inspect.isfunction(member) or isinstance(member, (property, cached_property))
-            if is_documented and not name.startswith("_") and name not in seen:
+            # A public name for a private function only explains an error, as `JobContext.step` does.
+            is_private = name.startswith("_") or getattr(member, "__name__", "").startswith("_")
+            if is_documented and not is_private and name not in seen:
                 seen.add(name)
                 yield name, member
 
