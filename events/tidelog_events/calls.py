@@ -28,6 +28,11 @@ class Caller(Message, omit_defaults=True):
     order_keys: tuple[tuple[QueueName, str], ...] = ()
 
 
+def depth_below(caller: Caller | None) -> int:
+    """How many callers are above the job that has this `caller`."""
+    return 0 if caller is None else caller.depth
+
+
 class Child(Message):
     """The job that a call has started. Its output is encrypted for its queue and wire name.
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.bounds import MAX_PRIORITY
+from tidelog_events.calls import depth_below
 from tidelog_events.causes import HANGING_PATTERN
 from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -217,9 +218,8 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         operations = program(job, await job_steps(connection, job.job_id), notes, now)
     replaced = None
     if job.state is JobState.SCHEDULED and job.unique_key is not None:
-        depth = 0 if job.caller is None else job.caller.depth
         replaced = await connection.fetchval(
-            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth
+            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller)
         )
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()

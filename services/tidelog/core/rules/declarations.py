@@ -33,10 +33,9 @@ def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
         _forget(state, application, worker_id)
         decision.reply(command, Result.OK, DeclarationReply)
         return
-    for silent in (
-        declarers.hear(worker_id) if declarers.schedules else ()
-    ):  # others never say that they leave
-        _forget(state, application, silent)
+    if declarers.schedules:  # elsewhere, workers never say that they leave, so their entries would pile up
+        for silent in declarers.hear(worker_id):
+            _forget(state, application, silent)
     others = [
         each
         for each in _schedules_of(state, application)
