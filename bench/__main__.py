@@ -16,7 +16,7 @@ from tests.providers.kafka_jars import NoBroker
 
 from bench.encryption import encryption
 from bench.figures import Figure, Reading
-from bench.installation import EMBEDDED, KAFKA, addresses, installed
+from bench.installation import EMBEDDED, KAFKA, addresses, describe_flush, installed
 from bench.machine import this_machine
 from bench.measures import MEASURES, Load, core
 from bench.report import Report, to_facts, to_json, to_table
@@ -72,6 +72,7 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int, d
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     machine, began = this_machine(), datetime.now(UTC)
     readings: list[Reading] = []
+    flushes: dict[str, str] = {}
     for name in names:
         if name == "core":
             readings += _readings(name, None, [core(load.jobs) for _ in range(repeat)])
@@ -86,9 +87,11 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int, d
             for _ in range(repeat):
                 with _stderr.status(f"{name} on {log}"):
                     async with installed(log, delay_ms) as installation:
+                        if flush := await describe_flush(installation.log, installation.topics):
+                            flushes[log] = flush
                         values.append(await _MEASURES[name](installation, load))
             readings += _readings(name, log, values)
-    return Report(machine, began, load.jobs, load.concurrency, logs, readings, delay_ms)
+    return Report(machine, began, load.jobs, load.concurrency, logs, readings, flushes, delay_ms)
 
 
 def _readings(name: str, log: str | None, values: list[Mapping[Figure, float]]) -> list[Reading]:

@@ -85,7 +85,6 @@ def main(
 ) -> None:
     """Let jobs emit 50 tokens a second each, and divide the followers among them."""
     with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        Path(folder).chmod(0o711)  # under root, Postgres has another account
         asyncio.run(_run(folder, jobs, (followers or [200, 1_000]) * rounds, tokens))
 
 

@@ -69,7 +69,6 @@ def addresses(logs: list[str]) -> Iterator[list[str]]:
 async def roomy_postgres() -> AsyncIterator[tuple[str, str]]:
     """Run an embedded Postgres with connections for many processes. Yields its address and a new folder."""
     with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        Path(folder).chmod(0o711)  # noqa: ASYNC240  under root, Postgres has another account
         server = await EmbeddedPostgres.start(Path(folder, "postgres"))
         try:
             connection = await asyncpg.connect(server.dsn)
@@ -307,6 +306,20 @@ async def installed(address: str, delay_ms: float = 0) -> AsyncIterator[Installa
                     engine.check()
                     raise MeasureFailed(f"the engine does not reply: {error}") from error
                 yield Installation(reached, log, topics, client, engine, folder)
+
+
+async def describe_flush(log: Log, topics: Topics) -> str | None:
+    """Say whether the brokers flush a command before they confirm it. None if the log is not in Kafka."""
+    replicas = (await log.describe_topics([topics.commands]))[topics.commands].replicas
+    if replicas is None:
+        return None
+    if replicas.flush_messages is None:
+        flush = "the brokers do not say whether they flush"
+    elif replicas.flush_messages == 1:
+        flush = "each write is flushed"
+    else:
+        flush = "writes are not flushed"
+    return f"replication factor {replicas.factor}, {flush}"
 
 
 @asynccontextmanager

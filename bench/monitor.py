@@ -25,7 +25,7 @@ from rich.table import Table
 
 from tidelog.cli.admin import initialise
 from tidelog.client.lists.payload_search import payload_test
-from tidelog.monitor.app import monitor_app
+from tidelog.monitor.app import Access, monitor_app
 from tidelog.settings import Settings
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -288,7 +288,7 @@ PAGES: Final = (
 
 async def _page_times(settings: Settings) -> dict[str, str]:
     """The best time of three requests for each page, and its size."""
-    app = monitor_app(settings, is_local=True)
+    app = monitor_app(settings, authorize=lambda _: Access.of("ann", "view"))
     transport = httpx.ASGITransport(app, client=("127.0.0.1", 1))
     times: dict[str, str] = {}
     async with (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 
@@ -22,6 +22,7 @@ class Report:
         jobs: how many each measure ran.
         concurrency: how many handlers the worker ran at once.
         logs: the addresses of the measured logs.
+        flushes: for each log in Kafka, whether its brokers flushed.
         delay_ms: what was added to each round trip to the log.
     """
 
@@ -31,6 +32,7 @@ class Report:
     concurrency: int
     logs: Sequence[str]
     readings: Sequence[Reading]
+    flushes: Mapping[str, str]
     delay_ms: float = 0
 
 
@@ -41,6 +43,7 @@ def to_json(report: Report) -> bytes:
         "jobs": report.jobs,
         "concurrency": report.concurrency,
         "delay_ms": report.delay_ms,
+        "flushes": report.flushes,
         "machine": asdict(report.machine),
         "readings": [
             {
@@ -87,6 +90,7 @@ def to_facts(report: Report) -> str:
     return "\n".join(
         [
             f"{report.jobs:,} jobs, {report.concurrency} handlers at once{delay}",
+            *(f"{log}: {flush}" for log, flush in report.flushes.items()),
             f"{report.began:%Y-%m-%d %H:%M} UTC, commit {machine.revision or 'unknown'}",
             f"{machine.cpu}, {machine.cores} cores{memory}; {machine.kernel}",
             f"{machine.python}; {packages}",

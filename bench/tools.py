@@ -44,7 +44,7 @@ _CELERY_PROCESSES: Final = 10
 _TIMEOUT_SECONDS: Final = 120.0
 _STOP_SECONDS: Final = 5.0
 _DAY_SECONDS: Final = 86_400
-_WITHOUT_REPLICAS: Final = "On a single broker, a power failure can lose the last confirmed jobs."
+_WITHOUT_FLUSH: Final = "The broker does not flush, so a power failure can lose the last confirmed jobs."
 
 app = App()
 
@@ -167,6 +167,12 @@ class Tidelog(Tool):
         " are rejected. The log keeps the history."
     )
     _ENDED = "SELECT coalesce(sum(count), 0) FROM tidelog.queue_depths WHERE state = 'Succeeded'"
+    _ALL_IS_READ = """
+        INSERT INTO tidelog_log.reported_offsets (partition_id, group_name, next_offset)
+        SELECT DISTINCT p.id, g.name, 1::bigint << 62 FROM tidelog_log.partitions p, tidelog_log.groups g
+        ON CONFLICT (partition_id, group_name) DO UPDATE SET next_offset = excluded.next_offset
+    """
+    """Retention waits for the readers' next reports, which come seconds later."""
     has_queues = True
     init_options: Sequence[str] = ()
     worker_options: Sequence[str] = ()
@@ -212,6 +218,7 @@ class Tidelog(Tool):
         )
         if await init.wait():
             raise MeasureFailed("`tidelog init` failed")
+        await cls.adjust(setup)
         async with AsyncExitStack() as engine, AsyncExitStack() as stack:
             client = await stack.enter_async_context(app.client())
             if setup.scenario != "idle":
@@ -221,6 +228,10 @@ class Tidelog(Tool):
             tool = cls(setup, database, client)
             tool._engine = engine
             yield tool
+
+    @classmethod
+    async def adjust(cls, setup: Setup) -> None:
+        """Change what `tidelog init` has created, before the roles start."""
 
     async def shows_ended(self, jobs: int) -> bool:
         return bool(await self._database.fetchval(self._ENDED) == jobs)
@@ -234,6 +245,8 @@ class Tidelog(Tool):
                 while not await self.shows_ended(0):  # noqa: ASYNC110  there is no event for it
                     await asyncio.sleep(0.1)
         if not self.uses_kafka:
+            if await self._database.fetchval("SELECT to_regclass('tidelog_log.reported_offsets')"):
+                await self._database.execute(self._ALL_IS_READ)
             ahead = 0
             async with await PostgresLog.open(self._setup.postgres, clock=lambda: time.time() + ahead) as log:
                 for ahead in (_DAY_SECONDS, 8 * _DAY_SECONDS):  # noqa: B007  the clock reads it
@@ -265,8 +278,36 @@ class TidelogSend(Tidelog):
 class TidelogKafka(Tidelog):
     """With its log in Kafka."""
 
-    guarantees = f"{Tidelog.guarantees} {_WITHOUT_REPLICAS}"
+    guarantees = f"{Tidelog.guarantees} The broker flushes each write to Tidelog's topics."
     uses_kafka = True
+
+
+class TidelogKafkaUnflushed(TidelogKafka):
+    """With topics that leave the flush to the operating system. It shows what the flush costs."""
+
+    guarantees = f"{Tidelog.guarantees} {_WITHOUT_FLUSH}"
+
+    @classmethod
+    async def adjust(cls, setup: Setup) -> None:
+        from aiokafka.admin import AIOKafkaAdminClient
+        from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
+
+        from tidelog.log.kafka.topic_configs import FLUSH, topic_configs
+        from tidelog.log.topics import Topics
+
+        resources = []
+        for spec in Topics(Path(setup.folder).name).specs():
+            configs = topic_configs(spec, factor=1, min_insync=1)
+            del configs[FLUSH]
+            resources.append(ConfigResource(ConfigResourceType.TOPIC, spec.name, configs))
+        admin = AIOKafkaAdminClient(bootstrap_servers=setup.kafka)
+        await admin.start()
+        try:
+            responses = await admin.alter_configs(resources)
+        finally:
+            await admin.close()
+        if any(code for response in responses for code, *_ in response.resources):
+            raise MeasureFailed(f"the broker has not turned off the flush: {responses}")
 
 
 class TidelogPrefetch(Tidelog):
@@ -398,7 +439,7 @@ class Taskiq(Tool):
 
     guarantees = (
         "A worker commits offsets every 5 s, also of unfinished jobs. If it is lost, these are lost,"
-        f" and later ones run again. The topic keeps all jobs until its retention ends. {_WITHOUT_REPLICAS}"
+        f" and later ones run again. The topic keeps all jobs until its retention ends. {_WITHOUT_FLUSH}"
     )
     uses_postgres = False
     uses_kafka = True
@@ -508,6 +549,7 @@ TOOLS: Final[Mapping[str, type[Tool]]] = {
     "tidelog-send": TidelogSend,
     "tidelog-prefetch": TidelogPrefetch,
     "tidelog-kafka": TidelogKafka,
+    "tidelog-kafka-unflushed": TidelogKafkaUnflushed,
     "tidelog-kafka-prefetch": TidelogKafkaPrefetch,
     "tidelog-kafka-256": TidelogKafkaSized,
     "procrastinate": Procrastinate,

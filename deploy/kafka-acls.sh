@@ -8,7 +8,7 @@
 set -eu
 
 usage() {
-    echo "Usage: $0 client|engine|projector|sweeper|observer|topics|operator|admin|move PRINCIPAL OPTIONS_FOR_KAFKA_ACLS..." >&2
+    echo "Usage: $0 client|worker|engine|projector|sweeper|observer|topics|operator|admin|move PRINCIPAL OPTIONS_FOR_KAFKA_ACLS..." >&2
     exit 2
 }
 
@@ -25,6 +25,12 @@ client)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.replies"
     allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.commands"
+    allow "$@" --operation Write --resource-pattern-type prefixed --transactional-id "$prefix-client-"
+    ;;
+worker)
+    allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-observer-"
+    allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.replies"
+    allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.commands" --topic "$prefix.observer-dead-letters"
     allow "$@" --operation Write --resource-pattern-type prefixed --transactional-id "$prefix-client-"
     ;;
 engine)

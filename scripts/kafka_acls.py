@@ -38,8 +38,12 @@ class Role:
 
 
 ROLES: Final[Mapping[str, Role]] = {
-    "client": Role(
-        "your application, `worker`", {"Read": "replies", "Write": "commands"}, transactions="client-*"
+    "client": Role("your application", {"Read": "replies", "Write": "commands"}, transactions="client-*"),
+    "worker": Role(
+        "`worker`; `client` is enough if the application has no observers",
+        {"Read": "replies", "Write": "commands observer-dead-letters"},
+        {"Describe": "observer-*"},
+        "client-*",
     ),
     "engine": Role(
         "`engine`",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -78,9 +79,14 @@ def running(*arguments: str, folder: str | None = None) -> Iterator[str]:
     ):
         try:
             lines = iter(process.stderr or ())
-            link = next(filter(None, (re.search(r"Dashboard: (\S+)", line) for line in lines)))[1]
+            hint = r"to sign in, run `(.*)`(?: in (.*))?\)"
+            link_command, place = next(filter(None, (re.search(hint, line) for line in lines))).groups()
+            path = f"{Path(sys.executable).parent}{os.pathsep}{env['PATH']}"
+            link = subprocess.check_output(
+                shlex.split(link_command), cwd=place, env=env | {"PATH": path}, text=True
+            )
             reader.submit(list, lines)  # a full pipe would stop the process
-            yield link
+            yield link.strip()
         finally:
             process.terminate()
 
@@ -88,7 +94,6 @@ def running(*arguments: str, folder: str | None = None) -> Iterator[str]:
 def take_steps(chromium: str) -> None:
     """Run an order of the application in the tests until it waits for its approval, and take its picture."""
     with TemporaryDirectory() as folder, sync_playwright() as playwright:
-        Path(folder).chmod(0o755)  # as root, Postgres runs as another user
         shutil.copy(ROOT / "tests" / "monitor" / "durable_shop.py", Path(folder) / "shop.py")
         with running("up", "shop:app", folder=folder) as link:
             order = ["fulfil", "--queue", "orders", "--key", "7", "--payload", '{"order": 7}']

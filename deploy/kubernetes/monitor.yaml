@@ -40,7 +40,6 @@ spec:
             limits: { memory: 512Mi }
           env:
             - { name: TIDELOG_MONITOR_ACCESS, value: /etc/tidelog/monitor.toml }
-            - { name: TIDELOG_MONITOR_ANONYMOUS, value: "off" } # a sidecar's requests come from this machine
           volumeMounts:
             - { name: access, mountPath: /etc/tidelog, readOnly: true }
           lifecycle:

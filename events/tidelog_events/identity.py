@@ -53,7 +53,7 @@ def queue_name(text: object) -> QueueName:
     """Check a queue name. Raises `InvalidName`."""
     if not isinstance(text, str) or _QUEUE.fullmatch(text) is None:
         raise InvalidName(
-            f"{text!r} is not a queue name. Use 1 to {MAX_QUEUE_CHARS} characters of A-Z a-z 0-9 . _ -"
+            f"{text!r:.300} is not a queue name. Use 1 to {MAX_QUEUE_CHARS} characters of A-Z a-z 0-9 . _ -"
         )
     return QueueName(text)
 
@@ -63,7 +63,7 @@ def job_id(queue: QueueName, key: str) -> JobId:
     text = f"{queue}/{key}"
     if _JOB_ID.fullmatch(text) is None:
         raise InvalidName(
-            f"{text!r} is not a job id. Use the queue, a slash and 1 to {MAX_KEY_CHARS} characters of "
+            f"{text!r:.300} is not a job id. Use the queue, a slash and 1 to {MAX_KEY_CHARS} characters of "
             "A-Z a-z 0-9 . _ : @ + = -"
         )
     return JobId(text)

@@ -46,6 +46,8 @@ class NotStorable(ValueError):
 
 
 _TOO_DEEP = f"more than {MAX_JSON_DEPTH} levels of nesting"
+_AS_SQUARE_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NO_BRACKET_OR_QUOTE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 _decoder = msgspec.json.Decoder()
 
 
@@ -86,7 +88,7 @@ def dumps(value: Json) -> JsonBytes:
         raise NotStorable("a lone surrogate") from None
     except RecursionError:
         raise NotStorable(_TOO_DEEP) from None
-    return _checked_depth(text, value)
+    return _checked_depth(text)
 
 
 def from_python(value: object) -> JsonBytes:
@@ -100,7 +102,7 @@ def from_python(value: object) -> JsonBytes:
         text = _PYTHON_ENCODER.encode(value).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise NotStorable(f"not a JSON value: {error}") from None
-    return _checked_depth(text, None)
+    return _checked_depth(text)
 
 
 def from_json_types(value: Json) -> JsonBytes:
@@ -112,25 +114,21 @@ def from_json_types(value: Json) -> JsonBytes:
     return from_python(value) if text.count(NULL) else text  # msgspec writes NaN and infinity as null
 
 
-def _checked_depth(text: bytes, value: Json) -> JsonBytes:
+def _checked_depth(text: bytes) -> JsonBytes:
     may_be_too_deep = len(text) > MAX_JSON_DEPTH and text.count(b"[") + text.count(b"{") > MAX_JSON_DEPTH
-    if may_be_too_deep and _is_too_deep(value or loads(text)):
+    if may_be_too_deep and _is_too_deep(text):
         raise NotStorable(_TOO_DEEP)
     return JsonBytes(text)
 
 
-def _is_too_deep(value: Json) -> bool:
-    if not isinstance(value, list | dict):
-        return False
-    level: list[list[Json] | dict[str, Json]] = [value]
+def _is_too_deep(text: bytes) -> bool:
+    """Look only at the brackets. Walking a value would take seconds, even if its size is then refused."""
+    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = unescaped.translate(_AS_SQUARE_BRACKETS, _NO_BRACKET_OR_QUOTE).replace(b'""', b"")
+    brackets = b"".join(marks.split(b'"')[::2])  # those outside of strings
     for _ in range(MAX_JSON_DEPTH):
-        level = [
-            child
-            for parent in level
-            for child in (parent if isinstance(parent, list) else parent.values())
-            if isinstance(child, list | dict)
-        ]
-        if not level:
+        brackets = brackets.replace(b"[]", b"")  # the innermost level
+        if not brackets:
             return False
     return True
 

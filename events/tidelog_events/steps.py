@@ -288,6 +288,13 @@ class WaitSpec(Message):
     ) = UNSET
     all_calls: bool | UnsetType = UNSET
 
+    @property
+    def follows_failed_step(self) -> bool:
+        """Whether the job waits to try a step again. The timeout of a call has such a name too."""
+        waits: list[WaitSpec | NamedWait] = [self, *(self.others or ())]
+        is_retry = any((each.name or "").startswith(f"{TryName.RETRY}#") for each in waits)
+        return is_retry and all(each.kind is not WaitKind.CALL for each in waits)
+
 
 class JobWait(WaitSpec):
     """The wait that ended the last attempt of a job. It ends at `until`; a signal then times out."""

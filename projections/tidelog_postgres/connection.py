@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar, cast
 
 import asyncpg
@@ -16,13 +16,13 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_postgres.address import PostgresAddress
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
-from tidelog_postgres.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
+from tidelog_postgres.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout, no_free_connection
 from tidelog_postgres.jit import PooledConnection
 from tidelog_postgres.small_pools import (
     SMALL_POOL_CONNECTIONS,
     SMALL_POOL_IDLE_SECONDS,
+    Places,
     StatementLimiter,
-    limiter_for_new_pool,
 )
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ SCHEMA: Final = "tidelog"
 _CONNECT_SECONDS: Final = 10.0
 STATEMENT_SECONDS: Final = 60.0
 _CLOSE_SECONDS: Final = 5.0
-_IDLE_SECONDS: Final = 300.0
 _FIRST_DELAY: Final = 0.05
 _LAST_DELAY: Final = 1.0
 _POSTGRES_EPOCH: Final = 946_684_800_000_000
@@ -49,18 +48,12 @@ class Postgres:
 
     Args:
         retry_seconds: how long to retry after a lost connection, before `ProjectionUnavailable`.
-        limiter: limits the concurrent statements, if the pool is small.
     """
 
-    def __init__(
-        self,
-        pool: Pool,
-        connector: Connector,
-        *,
-        retry_seconds: float,
-        limiter: StatementLimiter | None = None,
-    ) -> None:
-        self._permit = nullcontext if limiter is None else limiter.permit
+    def __init__(self, pool: Pool, connector: Connector, *, retry_seconds: float) -> None:
+        # Unlike appends to the log, reads are not sent in batches.
+        self._permit = StatementLimiter(permits=2).permit
+        self._places = Places()
         self._pool = pool
         self.connector = connector
         self.address = connector.address.shown
@@ -96,12 +89,11 @@ class Postgres:
             else:  # a plan that was kept from a quiet time would scan the tables during a burst
                 await connection.execute("SET plan_cache_mode = force_custom_plan")
 
-        limiter = limiter_for_new_pool(permits=2)  # unlike appends to the log, reads are not sent in batches
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
             min_size=0,
-            max_size=min(max_connections, SMALL_POOL_CONNECTIONS) if limiter else max_connections,
-            max_inactive_connection_lifetime=SMALL_POOL_IDLE_SECONDS if limiter else _IDLE_SECONDS,
+            max_size=max_connections,
+            max_inactive_connection_lifetime=SMALL_POOL_IDLE_SECONDS,
             connect=connector.connect,
             init=set_up,
             reset=_keep_session,
@@ -119,7 +111,7 @@ class Postgres:
                 failure.is_refusal = is_refusal(error)
                 raise failure from error
             raise
-        return cls(pool, connector, retry_seconds=retry_seconds, limiter=limiter)
+        return cls(pool, connector, retry_seconds=retry_seconds)
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work` on a connection. If the connection is lost, run it again on another one.
@@ -153,41 +145,64 @@ class Postgres:
             raise self._explained(error) from error
 
     @asynccontextmanager
+    async def own_connection(self) -> AsyncIterator[Connection]:
+        """As `session`, outside of the pool and without its codecs. Held locks would use the pool up."""
+        try:
+            with self.connector.watching():
+                connection = await self.connector.connect()
+                try:
+                    yield connection
+                except CLOSED_ERRORS as error:
+                    if connection.is_closed():
+                        raise ConnectionResetError(f"the connection was lost: {error}") from error
+                    raise
+                finally:
+                    connection.terminate()
+        except ERRORS as error:
+            raise self._explained(error) from error
+
+    @asynccontextmanager
     async def _acquire(self) -> AsyncIterator[Connection]:
         """A connection of the pool. Raises `OSError` if it is lost, whatever asyncpg raises."""
         try:
-            try:
-                connection = await self._take_connection()
-            except TimeoutError as error:
-                if self._pool.get_size() - self._pool.get_idle_size() < self._pool.get_max_size():
-                    raise ConnectionError("no response in time") from error
-                raise QueryTimeout(
-                    f"Every connection of this process to Postgres at {self.address} was in use for"
-                    f" {_CONNECT_SECONDS:g} s (there are {self._pool.get_max_size()}). Make fewer calls"
-                    " at the same time, and look for slow queries"
-                ) from error
-            try:
-                yield connection
-            except CLOSED_ERRORS as error:
-                if _is_lost(connection):
-                    raise ConnectionResetError(f"the connection was lost: {error}") from error
-                raise
-            except asyncpg.PostgresError as error:
-                if belongs_to_connection(error) and not _is_lost(connection):
-                    connection.terminate()
-                raise
-            finally:
-                await self._pool.release(connection)
+            async with AsyncExitStack() as stack:
+                try:
+                    async with asyncio.timeout(_CONNECT_SECONDS):
+                        await stack.enter_async_context(self._places.take())
+                        connection = await self._take_connection()
+                except TimeoutError as error:
+                    raise self._no_connection_in_time() from error
+                stack.push_async_callback(self._pool.release, connection)
+                try:
+                    yield connection
+                except CLOSED_ERRORS as error:
+                    if _is_lost(connection):
+                        raise ConnectionResetError(f"the connection was lost: {error}") from error
+                    raise
+                except asyncpg.PostgresError as error:
+                    if belongs_to_connection(error) and not _is_lost(connection):
+                        connection.terminate()
+                    raise
         except asyncpg.InternalClientError as error:
             # Raised if the connection is lost while the pool takes it back.
             raise ConnectionResetError(f"the connection was lost: {error}") from error
 
     async def _take_connection(self) -> PoolConnectionProxy[asyncpg.Record]:
         while True:  # each round closes a connection, and a new one is usable
-            connection = await self._pool.acquire(timeout=_CONNECT_SECONDS)
+            connection = await self._pool.acquire(timeout=_CONNECT_SECONDS)  # it also limits the release
             proxied = cast("asyncpg.Connection[asyncpg.Record]", connection)
             if _is_lost(connection) or await self.connector.is_usable(proxied):
                 return connection
+
+    def _no_connection_in_time(self) -> ConnectionError | QueryTimeout:
+        size = self._pool.get_size()
+        if size < min(SMALL_POOL_CONNECTIONS, self._pool.get_max_size()):
+            return ConnectionError("no response in time")
+        return QueryTimeout(
+            f"Every connection of this process to Postgres at {self.address} was in use for"
+            f" {_CONNECT_SECONDS:g} s (there are {size}). Make fewer calls at the same time, and look for"
+            " slow queries"
+        )
 
     def _explained(self, error: Exception) -> ProjectionUnavailable | ProjectionRefused:
         if isinstance(error, TimeoutError | asyncpg.QueryCanceledError):
@@ -253,6 +268,8 @@ def _is_lost(connection: Connection) -> bool:
 def _unavailable(address: str, error: Exception) -> ProjectionUnavailable:
     if isinstance(error, ConnectFailed):
         return ProjectionUnavailable(f"Cannot connect to Postgres at {address}: {error}")
+    if isinstance(error, asyncpg.TooManyConnectionsError):
+        return ProjectionUnavailable(no_free_connection(address, error))
     reason = "no response in time" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
     return ProjectionUnavailable(
         f"Postgres at {address} is not available ({reason}). Check that it runs, and that TIDELOG_POSTGRES "

@@ -3,7 +3,8 @@
 An open connection stays on its server, even after the name has moved on. That server may have become a
 standby, or may be silent. So while a statement is slow, or while the only server found is read-only, the
 connector looks every few seconds where a new connection leads. Once that is another primary, it closes the
-connections to all other servers, and their statements fail as after any lost connection.
+connections to all other servers, and their statements fail as after any lost connection. The other pools of
+the process then replace their connections to the former primary too, since that may still be fast.
 
 A slow statement may also wait for the lock of a frozen process, so each look ends those: see `silence.py`.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -62,6 +63,9 @@ Besides connection errors, these are rollbacks, insufficient resources and opera
 """
 _UNDEFINED: Final = ("3F000", "42P01", "42703", "42883")
 """SQLSTATEs of an unknown schema, table, column or function."""
+
+_former_primaries: Final[list[str]] = []
+"""The `started_at` of each server that a connector of this process has left for another primary."""
 
 
 def belongs_to_connection(error: BaseException) -> bool:
@@ -113,11 +117,18 @@ class Connector:
         address: where to connect.
         timeout: seconds for connecting, unless the address has `connect_timeout`.
         statement_seconds: asyncpg's limit for each statement.
+        session_settings: are set in each session, except behind a pooler.
     """
 
     def __init__(
-        self, address: PostgresAddress, *, timeout: float, statement_seconds: float | None = None
+        self,
+        address: PostgresAddress,
+        *,
+        timeout: float,
+        statement_seconds: float | None = None,
+        session_settings: Mapping[str, str] | None = None,
     ) -> None:
+        self._session_settings = session_settings or {}
         self.address = address
         self.settings: dict[str, str] = {}
         """The settings of new connections. They override those of the address."""
@@ -132,6 +143,9 @@ class Connector:
         self._used_at: dict[asyncio.Transport, float] = {}
         """By the wall clock, since the monotonic one stands still while a laptop sleeps."""
         self._found_dead_at = 0.0
+        self._known_moves = len(_former_primaries)
+        self._outdated: set[asyncio.Transport] = set()
+        """The connections to a server that another connector has left. The next use replaces each."""
         self._abandoned: set[int] = set()
         self._refuses_until = 0.0
         self._began: dict[object, float] = {}
@@ -164,7 +178,12 @@ class Connector:
         statement would be unknown. So a connection that has rested is tested first. Once a test has failed,
         the other rested ones are closed untested, because each might be silent.
         """
+        if self._known_moves < len(_former_primaries):
+            self._note_moves()
         transport, now = transport_of(connection), time.time()
+        if transport in self._outdated:
+            connection.terminate()
+            return False
         used_at, self._used_at[transport] = self._used_at[transport], now
         if abs(now - used_at) < _RESTED_SECONDS:
             return True
@@ -181,6 +200,21 @@ class Connector:
                 with suppress(*CLOSED_ERRORS):  # a pool may have taken it back
                     connection.terminate()
         return has_answered and not transport.is_closing()
+
+    def _note_moves(self) -> None:
+        former = _former_primaries[self._known_moves :]
+        self._known_moves += len(former)
+        self._outdated.update(
+            transport_of(connection)
+            for connection, server in self._open.items()
+            if server.started_at in former
+        )
+
+    async def follow_primary(self) -> None:
+        """Find out where a new connection leads, and close those to other servers. Raises one of `ERRORS`."""
+        (await self._find_server()).terminate()
+        if self.server is not None and not self.server.is_writable:
+            raise asyncpg.ReadOnlySQLTransactionError("the server is a standby")
 
     def abandon(self, connection: Connection) -> None:
         """Close a connection whose statement may still run.
@@ -292,8 +326,12 @@ class Connector:
         for other, its_server in tuple(self._open.items()):
             if other.is_closed():
                 del self._open[other], self._used_at[transport_of(other)]
+                self._outdated.discard(transport_of(other))
             elif server.is_writable and its_server.started_at != server.started_at:
                 lose(other)
+                if its_server.started_at not in _former_primaries:
+                    _former_primaries.append(its_server.started_at)
+        self._note_moves()  # before the new connection is added, which leads where the address does
         self._open[connection] = self.server = server
         self._used_at[transport_of(connection)] = time.time()
 
@@ -301,7 +339,7 @@ class Connector:
         was_pooled = self.server is not None and self.server.is_pooled
         connection = await self._open_connection(host, is_pooled=was_pooled)
         try:
-            is_pooled = not await _set_up_if_direct(connection, self.address)
+            is_pooled = not await _set_up_if_direct(connection, self.address, self._session_settings)
             if is_pooled and not was_pooled:
                 connection.terminate()
                 connection = await self._open_connection(host, is_pooled=True)
@@ -336,10 +374,12 @@ class Connector:
         )
 
 
-async def _set_up_if_direct(connection: Connection, address: PostgresAddress) -> bool:
+async def _set_up_if_direct(
+    connection: Connection, address: PostgresAddress, settings: Mapping[str, str]
+) -> bool:
     """Change the settings of a session in one round trip. Behind a pooler, return False instead."""
     given = " ".join([*address.settings, address.settings.get("options", "")])
-    wanted = {name: value for name, value in KEEPALIVES.items() if name not in given}
+    wanted = {name: value for name, value in KEEPALIVES.items() if name not in given} | dict(settings)
     changes = "".join(f"set_config('{name}', '{value}', false), " for name, value in wanted.items())
     # A pooler gives its clients a made-up process id. Without arguments, nothing is prepared.
     changes += f"{MARK_SESSION}, set_config('jit', 'off', false)"

@@ -5,7 +5,11 @@ The classes are named after the projection, since users catch them there. The lo
 
 from __future__ import annotations
 
+from typing import Final
+
 from tidelog_events.errors import TidelogError
+
+_TOO_MANY_CONNECTIONS: Final = "53300"
 
 
 class ProjectionError(TidelogError):
@@ -62,3 +66,18 @@ class InvalidQuery(ProjectionError):
 
 class EmbeddedPostgresError(ProjectionError):
     """The embedded Postgres could not be started or stopped."""
+
+
+def no_free_connection(address: str, error: Exception) -> str:
+    """The message for a server, a database or a role that has reached its limit on connections."""
+    return (
+        f"Postgres at {address} has no free connection ({error}). Run fewer processes, make the pools of"
+        " your application smaller, or raise that limit. `pg_stat_activity` shows who has the connections"
+    )
+
+
+def is_full(error: BaseException) -> bool:
+    """Whether an error was caused by a limit on connections. Waiting helps, as in a rolling deploy."""
+    if getattr(error, "sqlstate", None) == _TOO_MANY_CONNECTIONS:
+        return True
+    return error.__cause__ is not None and is_full(error.__cause__)

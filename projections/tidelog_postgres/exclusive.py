@@ -71,7 +71,7 @@ async def exclusive(
 ) -> AsyncIterator[ExclusiveLock]:
     """Hold an advisory lock. Raises `busy` if another process still holds it after `wait_seconds`."""
     deadline = time.monotonic() + wait_seconds
-    async with postgres.session() as connection:
+    async with postgres.own_connection() as connection:
         try:
             is_waiting = False
             while (pid := await _try_lock(connection, key)) is None:

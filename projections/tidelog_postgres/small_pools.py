@@ -1,6 +1,6 @@
-"""Keeps the connection pools of a web process small, since a web server multiplies them by its processes.
+"""Keeps all connection pools small, since hosts, roles and web processes multiply them.
 
-A small pool limits how many statements run concurrently, so they share one or two connections. The limit is
+A pool limits how many statements run concurrently, so they share one or two connections. The limit is
 soft: a statement that has waited long gets another connection. So a lock, a slow query or a distant server
 delays the other statements only by a bounded time.
 """
@@ -9,32 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Final
 
 SMALL_POOL_CONNECTIONS: Final = 3
+GROWN_POOL_CONNECTIONS: Final = 5
 SMALL_POOL_IDLE_SECONDS: Final = 5.0
 _PATIENCE_SECONDS: Final = 0.5
 _HURRY_SECONDS: Final = 3.0
-
-_blocks: Final[list[None]] = []
-"""One item for each open block of `small_pools`."""
-
-
-@contextmanager
-def small_pools() -> Iterator[None]:
-    """Keep each pool small that any thread opens during the block, such as that of a mounted dashboard."""
-    _blocks.append(None)
-    try:
-        yield
-    finally:
-        _blocks.pop()
-
-
-def limiter_for_new_pool(permits: int) -> StatementLimiter | None:
-    """The limiter of a pool that must be small. Outside of `small_pools`, a pool has none."""
-    return StatementLimiter(permits) if _blocks else None
+_STUCK_SECONDS: Final = 2.0
 
 
 class StatementLimiter:
@@ -59,12 +43,44 @@ class StatementLimiter:
                 has_permit = False
                 self._permits.release()
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0 if time.monotonic() < self._hurries_until else _PATIENCE_SECONDS):
-                has_permit = await self._permits.acquire()
+        if not self._permits.locked():  # this saves most statements a timer
+            has_permit = await self._permits.acquire()
+        elif time.monotonic() >= self._hurries_until:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PATIENCE_SECONDS):
+                    has_permit = await self._permits.acquire()
         timer = asyncio.get_running_loop().call_later(_PATIENCE_SECONDS, release)
         try:
             yield
         finally:
             timer.cancel()
             release()
+
+
+class Places:
+    """Keeps a burst within three connections, but lets the pool grow once three statements are stuck.
+
+    Each statement needs one of three places. A stuck statement gives its place up if other stuck ones hold
+    the rest, so that the next one can take another connection. Use it on one event loop.
+    """
+
+    def __init__(self) -> None:
+        self._free = asyncio.Semaphore(SMALL_POOL_CONNECTIONS)
+        self._stuck: set[ExitStack] = set()
+
+    @asynccontextmanager
+    async def take(self) -> AsyncIterator[None]:
+        """Wait for a place, without a time limit."""
+        await self._free.acquire()
+        with ExitStack() as place:
+            place.callback(self._free.release)
+            timer = asyncio.get_running_loop().call_later(_STUCK_SECONDS, self._on_stuck, place)
+            place.callback(timer.cancel)
+            yield
+
+    def _on_stuck(self, place: ExitStack) -> None:
+        if len(self._stuck) == SMALL_POOL_CONNECTIONS - 1:
+            place.close()
+        else:
+            self._stuck.add(place)
+            place.callback(self._stuck.remove, place)

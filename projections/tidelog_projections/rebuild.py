@@ -2,7 +2,7 @@
 
 Jobs and schedules come from the state of the engines, which is complete. History, audit and statistics come
 from the transitions that the log still has. These are applied as by a projector, and never change a row that
-already includes them.
+already includes them. The audit of the events that retention has deleted is taken from the old tables.
 """
 
 from __future__ import annotations
@@ -49,11 +49,16 @@ _logger: Final = logging.getLogger(__name__)
 REBUILD_LOCK: Final = 0x71DE_0003
 """Advisory lock: held during a rebuild, so that there is only one."""
 _VALUES_STAY: Final = "followers still see the values of the lost attempts"
+_AUDIT_GOES: Final = "their audit is not kept"
 _ROWS_AT_ONCE: Final = 1_000
 _LOCK_SECONDS: Final = 30
 _DROP_SECONDS: Final = 5
 _SAME: Final = f"{NEW_SCHEMA}.jobs n WHERE n.job_id = o.job_id AND n.enqueued_at = o.enqueued_at"
 _FORGET_FOUND: Final = f"DELETE FROM tidelog.lost_jobs o USING {_SAME}"  # noqa: S608
+_AUDIT_COLUMNS: Final = "partition, sequence, actor, action, target, at, result, command_id, detail"
+_KEEP_AUDIT: Final = f"""
+INSERT INTO {NEW_SCHEMA}.audit ({_AUDIT_COLUMNS})
+SELECT {_AUDIT_COLUMNS} FROM tidelog.audit WHERE partition = $1 AND sequence <= $2"""  # noqa: S608
 _LACKING: Final = f"""
 SELECT job_id, partition, terminal_at IS NULL FROM tidelog.jobs o WHERE partition <> ALL($1)
 AND NOT EXISTS (SELECT FROM {_SAME})"""  # noqa: S608
@@ -95,7 +100,8 @@ class Rebuild:
         self._archive = archive
         self._due_or_leased_at: dict[JobId, Instant] = {}
         self._names = NameLimit()
-        self._lacks_events: dict[int, bool] = {}
+        self._last_deleted: dict[int, Sequence] = {}
+        """By partition, the newest event that the log no longer has, if there is one."""
         self._leases: list[tuple[Partition, Sequence]] = []
         self.forks = Forks()
         self.lost_changes: dict[str, int] = {}
@@ -158,7 +164,8 @@ class Rebuild:
             jobs: all its jobs.
             position: before the first transition that the log still has.
         """
-        self._lacks_events[position.partition] = position.sequence >= 0
+        if position.sequence >= 0:
+            self._last_deleted[position.partition] = position.sequence
         changes = Changes({}, {settings.queue: settings for settings in queues})
         for schedule in schedules:
             changes.schedules.put(schedule)
@@ -231,6 +238,9 @@ class Rebuild:
                     self.lost_changes = await self.forks.save(connection, TABLE_SECONDS)
                 async with _unless_damaged(connection, _VALUES_STAY):
                     await job_values.delete_lost(connection, NEW_SCHEMA, self._leases, TABLE_SECONDS)
+                async with _unless_damaged(connection, _AUDIT_GOES):
+                    for partition, sequence in self._last_deleted.items():
+                        await connection.execute(_KEEP_AUDIT, partition, sequence, timeout=TABLE_SECONDS)
                 await swap(connection, self._address)
         except asyncpg.LockNotAvailableError as error:
             raise ProjectionRefused(
@@ -242,7 +252,7 @@ class Rebuild:
     async def _save_dropped(self, is_lost: Mapping[int, bool]) -> int:
         """Save the unfinished and failed jobs that the new tables lack. Drop the saved ones that are back."""
         connection, spared = self._connection, [number for number in is_lost if not is_lost[number]]
-        sure = {number for number in is_lost if not self._lacks_events.get(number)}
+        sure = {number for number in is_lost if number not in self._last_deleted}
         rows: list[asyncpg.Record] = []
         try:
             async with connection.transaction():

@@ -34,6 +34,7 @@ _NOT_IN_THE_LOG: Final = (
     "lost_changes",
     "large_values",
     "job_values",
+    "installation",
 )
 _BEHIND_THE_HISTORY_VIEW: Final = frozenset({STORED_TRANSITIONS, "write_transition"})
 TABLE_SECONDS: Final = 3_600.0

@@ -29,6 +29,7 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     assert result.returncode == 0, result.stderr
     assert "no-op drain" in result.stdout
     assert "1 ms added" in result.stdout
+    assert "replication factor 1, each write is flushed" in result.stdout
     readings = json.loads(file.read_text())["readings"]
     assert {reading["measure"] for reading in readings} == {"core", "drain", "topics", "floor"}
 

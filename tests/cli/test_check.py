@@ -294,7 +294,7 @@ def test_wrong_files_are_named(running, check, settings, tmp_path) -> None:
 async def test_the_monitor_checks_its_application_within_a_time(settings, tmp_path, monkeypatch) -> None:
     async def get(application, **changes):
         own = settings.model_copy(update={"monitor_access": f"{tmp_path}/monitor.toml", **changes})
-        monitor = monitor_app(own, is_local=True, application=application)
+        monitor = monitor_app(own, authorize=lambda _: Access.of("ann", "view"), application=application)
         transport = httpx.ASGITransport(monitor)
         async with (
             monitor.router.lifespan_context(monitor),

@@ -31,7 +31,7 @@ def load(tmp_path, monkeypatch):
     [
         ("DB=shop\nPGPASSWORD=/${DB}", {}, "/shop"),
         ("DB=shop\nPGPASSWORD=/${DB}", {"DB": "staging"}, "/staging"),
-        ("DB=shop\nPGPASSWORD='/${DB}'", {}, "/shop"),
+        ('DB=shop\nPGPASSWORD="/${DB}"', {}, "/shop"),
         ("DB=shop\nPGPASSWORD=/${DB}\nDB=shop", {}, "/shop"),
         ("PGPASSWORD=/${DB}\nDB=shop", {"DB": "staging"}, "/staging"),
         ("PGPASSWORD=/${DB:-shop}${MORE:-}", {}, "/shop"),
@@ -94,7 +94,8 @@ BROKEN = "is not NAME=value"
         ("URL=postgres://shop:hunter2@db/${DB}\nTIDELOG_LOG=${URL}", 1, UNSET),
         ("TIDELOG_LARGE_VALUES=${BUCKET}", 1, UNSET),
         ("TIDELOG_PREFIX=${STAGE-dev}", 1, UNSET),
-        ("PGPASSWORD='a${HUNTER2}'", 1, UNSET),
+        ("PGPASSWORD='a${HUNTER2}'", 1, "has ${…} in single quotes"),
+        ("HUNTER2=prod\nAPI_KEY='ab${HUNTER2}cd'", 2, "has ${…} in single quotes"),
         ("TIDELOG_PREFIX=shop-${STAGE}\nSTAGE=prod", 1, LATER),
         ("TIDELOG_PREFIX=shop-${STAGE:-dev}\nSTAGE=prod", 1, LATER),
         ("STAGE=dev\nTIDELOG_PREFIX=shop-${STAGE}\nSTAGE=prod", 2, LATER),

@@ -61,7 +61,7 @@ def test_observe_delivers_events_and_dead_letters(installation: Installation) ->
         assert "watch has 1 dead letter" in installation.run("doctor", "--only", "observers").stdout
         answer = {"result": "Ok", "observer": "watch", "dead_letters": 1}
         assert installation.json("observers", "redrive", "watch", "--actor", "ann") == answer
-        observe.expect("redrives its dead letters up to offset 0. Requested by ann")
+        assert "Requested by ann" in observe.expect("redrives its dead letters up to offset")
         observe.expect("writes it to the dead letters")  # it still cannot be read
         refused = installation.run("observers", "forget", "watch")
         assert (refused.exit_code, refused.stdout) == (1, "Running\n")
@@ -69,15 +69,13 @@ def test_observe_delivers_events_and_dead_letters(installation: Installation) ->
 
     assert status(installation)["processes"] == 0
     assert installation.run("doctor", "--only", "observers").exit_code == 0
-    required = installation.run("doctor", "--only", "observers", "--require-observers")
-    assert (required.exit_code, "watch has no process" in required.stdout) == (1, True)
     answer = {"result": "Ok", "observer": "watch", "next_offsets": [0, 0, 0]}
     assert installation.json("observers", "seek", "watch", "beginning") == answer
     assert installation.run("observers", "seek", "watch", "tomorrow").exit_code == 2
     forgotten = installation.run("observers", "forget", "watch")
     assert (forgotten.exit_code, forgotten.stdout) == (0, "Ok\n")
     assert "begins at its declared start" in forgotten.stderr
-    assert installation.json("observers") == {"observers": []}
+    assert [each["observer"] for each in installation.json("observers")["observers"]] == ["stuck"]
     for command in ("forget", "redrive"):
         missing = installation.run("observers", command, "watch")
         assert (missing.exit_code, missing.stdout) == (1, "NotFound\n")

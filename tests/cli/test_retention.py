@@ -6,6 +6,8 @@ import asyncio
 import random
 import re
 
+import psycopg
+
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
 
@@ -37,7 +39,7 @@ def test_only_the_command_and_the_setting_change_it(installation):
     assert retention(installation) is None
 
 
-def test_old_events_are_deleted_but_unprocessed_ones_only_by_force(installation, postgres_dsn):
+def test_old_events_are_deleted_once_engines_and_projectors_have_passed_them(installation, postgres_dsn):
     async def write():
         async with await open_log(postgres_dsn) as log:
             producer, rng = await log.producer(), random.Random(1)  # noqa: S311
@@ -63,8 +65,11 @@ def test_old_events_are_deleted_but_unprocessed_ones_only_by_force(installation,
     )
     assert retention(installation, "4d") == 4 * DAY
     assert re.search(r"keeps events for 4 d: at this rate 40\d.\d kB in all", growth())
-    refused = installation.run("retention", "2d")
-    assert (refused.exit_code, "the projector has not read" in refused.stderr) == (1, True)
+    assert retention(installation, "2d") == 2 * DAY
     assert asyncio.run(first_offset()) == 0
-    assert retention(installation, "2d", "--force") == 2 * DAY
+    with psycopg.connect(postgres_dsn) as connection:
+        connection.execute(
+            "INSERT INTO tidelog_log.reported_offsets SELECT id, reader, 200"
+            " FROM tidelog_log.partitions, unnest(ARRAY['tidelog-engine', 'tidelog-projector']) reader"
+        )
     assert asyncio.run(first_offset()) == 100

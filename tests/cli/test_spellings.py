@@ -100,7 +100,7 @@ def test_up_reads_an_env_file_and_serves_the_dashboard_on_the_given_port(install
     with bare.start(
         "up", "shop:app", "--env-file", ".env", "--port", str(port), "--grace-seconds", "1m"
     ) as up:
-        assert f"127.0.0.1:{port}/file/" in up.expect("Dashboard:")
+        assert f"127.0.0.1:{port}/file " in up.expect("Dashboard:")
         installation.enqueue("greet", "greetings/env", {"name": "Ann"})
         assert installation.ended("greetings/env")["output"] == "hello Ann"
         with urlopen(f"http://127.0.0.1:{port}/healthz", timeout=30) as page:
@@ -123,7 +123,7 @@ def test_the_settings_that_the_production_page_of_0_11_0_advised_still_start(ins
         assert installation.ended("greetings/ann")["output"] == "hello Ann"
         up.stop()
     ignored = re.findall(r"The key '(\w+)' of tidelog.toml is not a setting", "".join(up.said))
-    assert set(ignored) == {"monitor_stable_errors", "large_values_within_timeout"}
+    assert set(ignored) == {"monitor_anonymous", "monitor_stable_errors", "large_values_within_timeout"}
 
 
 def test_a_tilde_that_the_shell_has_left_is_expanded(tmp_path):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import pickle
 import time
+import traceback
+import tracemalloc
 from datetime import UTC, datetime, timedelta
 
 import orjson
@@ -20,6 +22,7 @@ from tidelog.client.errors import (
     Duplicate,
     InvalidCommand,
     NoProjection,
+    PayloadTooLarge,
     ReplyTimeout,
     UnknownParent,
     WaitTimeout,
@@ -277,3 +280,20 @@ async def test_commands_about_several_jobs_name_the_first_without_a_reply(client
 
 def test_a_request_can_be_pickled():
     assert pickle.loads(pickle.dumps(fail.job(7))) == fail.job(7)  # noqa: S301
+
+
+@pytest.mark.parametrize("option", ["key", "queue", "priority", "parents", "tags", "signal"])
+def test_a_refusal_does_not_repeat_a_huge_input(option):
+    with pytest.raises((InvalidCommand, TypeError), match=option) as refused:
+        NewJob("work", **{option: "x" * 1_000_000})
+    assert len("".join(traceback.format_exception(refused.value))) < 5_000
+
+
+def test_a_payload_that_is_far_too_large_is_refused_without_being_parsed():
+    payload = [[1]] * 200_000
+    tracemalloc.start()
+    with pytest.raises(PayloadTooLarge) as refused:
+        NewJob("work", payload)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 12 * refused.value.size

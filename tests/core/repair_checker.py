@@ -184,6 +184,8 @@ class RepairChecker:
         """From this instant on, no repair needs the job."""
         claims = [claim for options in self._ties[job_id].claims for claim in options if claim]
         latest = max(map(self._end, claims), default=0)
+        if len({claim.keeper for claim in claims}) > 1:  # the time of a further keeper is rounded up
+            latest = max(self._end(claim) + self._retention.of(claim.state) // 1_000 for claim in claims)
         for claim in claims:
             for keeper in claim.keeper.with_callers():
                 latest = max(latest, keeper.until, keeper.reach)

@@ -79,6 +79,16 @@ def test_ids_that_are_free_again_take_no_space(partition: _Partition) -> None:
     assert len(partition.store.take_purges(EVER, 9)) == 2
 
 
+def test_ids_do_not_pile_up_if_only_commands_purge(partition: _Partition) -> None:
+    for number, day in enumerate([0, 2, 4, 60, 95]):
+        partition.advance_to(day)
+        partition.play(enqueue(f"q/{number}"), cancel(f"q/{number}"))
+        partition.play({"type": "purge", "job_id": f"q/{number}", "keep_key": True})
+    partition.restart()
+    assert [partition.state.is_taken(JobId(f"q/{number}")) for number in (2, 3)] == [False, True]
+    assert len(partition.store.take_purges(EVER, 9)) == 2
+
+
 def test_a_backlog_of_purges_is_not_read_into_memory(partition: _Partition) -> None:
     partition.play(*(enqueue(f"q/{number}") for number in range(6)))
     partition.play(claim("q", "w", max_jobs=3), *(cancel(f"q/{number}") for number in range(3, 6)))

@@ -71,15 +71,15 @@ def test_a_child_that_is_requeued_and_fails_meanwhile_is_cancelled() -> None:
     assert (all_.state(CHILD), waits(all_)) == ("Cancelled", False)
 
 
-def test_a_caller_waits_for_a_child_whose_unique_key_keeps_it_from_undoing() -> None:
+def test_a_failed_child_undoes_although_another_job_has_its_unique_key() -> None:
     all_ = failing(has_undo=True, unique_key="u")
     all_.enqueue("f/other", unique_key="u")
     undo(all_)
     all_.deliver_all()
-    assert (all_.state(CHILD), waits(all_)) == ("DeadLettered", True)
-    all_.do(CHILD, {"type": "purge", "job_id": CHILD, "drop_undos": True})
-    all_.deliver_all()
-    assert not waits(all_)
+    all_.restart()
+    assert (all_.state(CHILD), waits(all_)) == ("Scheduled", True)
+    all_.do(CHILD, playing.claim("f", "w", max_jobs=2))
+    assert (all_.state(CHILD), all_.state("f/other")) == ("Leased", "Scheduled")
 
 
 def test_a_caller_does_not_wait_for_an_engine_that_ignores_the_new_fields() -> None:

@@ -458,6 +458,8 @@ class JobMachine(TwinMachine):
             return
         job = data.draw(st.sampled_from(list(self.log.jobs.values())))
         fields: WireObject = {"due_time": due_time} if kind == "reschedule" else {}
+        if kind == "purge":
+            fields["keep_key"] = data.draw(st.booleans())
         version = job.record.version - data.draw(st.integers(0, 1))
         if is_guarded:
             fields["if_version"] = version

@@ -127,6 +127,11 @@ def test_a_log_that_cannot_move_stays_in_postgres(host: Host) -> None:
     assert "nothing was moved" in refusal(host, from_compose(*KAFKA)["init"])
     assert not topics_on_kafka(host)
     host.run(variant["tidelog"], "retention", "1h")
+    host.query(  # as if the roles had run on
+        "INSERT INTO tidelog_log.reported_offsets SELECT DISTINCT p.id, g.name, 1000"
+        " FROM tidelog_log.partitions p, tidelog_log.groups g"
+        " ON CONFLICT (partition_id, group_name) DO UPDATE SET next_offset = 1000"
+    )
     asyncio.run(delete_events())
     assert "were deleted from" in refusal(host, moving(from_compose(*KAFKA)["init"]))
     assert "replies" not in topics_on_kafka(host)

@@ -137,7 +137,7 @@ def save_block(project, block, settings):
         source = source.replace("django.tasks", "django_tasks")
     is_settings = block.title.endswith("settings.py")
     with (project.folder / block.title).open("a", encoding="utf-8") as file:
-        file.write(source + (settings if is_settings else ""))
+        file.write((settings if is_settings else "") + source)
 
 
 def _type(project, line, shown, running):

@@ -1,5 +1,6 @@
 """The recipe for tasks in the web server, as the guide has it, through a bad month."""
 
+import asyncio
 import os
 import re
 import resource
@@ -43,6 +44,21 @@ POOLED = """
     if __name__ == "__main__":
         asyncio.run(main())
 """
+SLOW_PAGE = """
+    import time
+    from django.contrib.auth.models import User
+    from django.http import HttpResponse
+    from django.urls import path
+    from orders.tasks import welcome
+
+    def page(request):
+        User.objects.count()
+        welcome.enqueue("ann")
+        time.sleep(1)
+        return HttpResponse()
+
+    urlpatterns = [path("", page)]
+"""
 LEADER = """
     SELECT member FROM tidelog_log.groups g, tidelog_log.living_members(g.id)
     WHERE g.name LIKE '%engine%'
@@ -54,7 +70,8 @@ def site_of_the_guide(folder, dsn):
     project.run("django-admin startproject shop .")
     project.run("python manage.py startapp orders")
     for block in blocks_of(PAGE):
-        if block.title in {"shop/service.py", "gunicorn.conf.py"} or "INSTALLED_APPS" in block.source:
+        is_setting = "INSTALLED_APPS" in block.source or '"pool"' in block.source
+        if block.title in {"shop/service.py", "gunicorn.conf.py"} or is_setting:
             save_block(project, block, f"DATABASES = {{'default': {database(dsn)!r}}}\n")
     project.write("orders/tasks.py", TASKS)
     project.run("python manage.py migrate")
@@ -141,6 +158,28 @@ def test_the_site_and_its_tasks_outlast_a_burst_an_outage_a_kill_and_a_broken_le
             assert not [
                 line for line in server.said if re.search("TIMEOUT|failed to boot|too many clients", line)
             ]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("own_postgres")
+def test_a_burst_of_pages_fails_no_page_and_no_task(tmp_path, free_port):
+    async def burst():
+        limits = httpx.Limits(max_connections=None)
+        async with httpx.AsyncClient(limits=limits, timeout=SECONDS, trust_env=False) as browser:
+            pages = await asyncio.gather(*(browser.get(f"http://127.0.0.1:{free_port}") for _ in range(150)))
+        return Counter(page.status_code for page in pages)
+
+    with running_server() as postgres:
+        project = site_of_the_guide(tmp_path, postgres.dsn)
+        project.write("shop/urls.py", SLOW_PAGE)
+        with project.start(f"gunicorn --bind 127.0.0.1:{free_port}") as server:
+            for _ in range(3):
+                server.expect("Application startup complete")
+            assert asyncio.run(burst()) == {200: 150}
+            ended = "SELECT state::text, count(*) FROM tidelog.jobs WHERE terminal_at IS NOT NULL GROUP BY 1"
+            wait_until(lambda: sum(count for _, count in postgres.sql(ended)) == 150)
+            assert postgres.sql(ended) == [("Succeeded", 150)]
+        assert "too many clients" not in (postgres.data / "log").read_text()
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def status_for_a_visitor(port: int) -> int | None:
 def test_the_configuration_runs_a_job(
     postgres_dsn: str, free_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    application, settings, up, *others = blocks_of(PRODUCTION)
+    settings, application, up, *others = blocks_of(PRODUCTION)
     words = {"$ tidelog up shop:app": f"$ tidelog up shop:app --port {free_port}"}
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as page:
         page.run(application)
@@ -47,7 +47,6 @@ def test_the_configuration_runs_a_job(
         client = app.sync_client()
         job = client.wait(client.enqueue(send_invoice.job(42)), timeout=60)
         assert (job.state, job.output_value) == ("Succeeded", "sent invoice 42")
-        assert job.retry.max_expiries == 3
         wait_until(lambda: status_for_a_visitor(free_port))
         assert status_for_a_visitor(free_port) == 401
 

@@ -18,7 +18,7 @@ NOT_OURS = {
     "agents.md": [r'type "function"'],
     # Blocks add to the files of a project, and only Django 6 has tasks.
     "django.md": [
-        r'"(INSTALLED_APPS|TIDELOG|TestCase|harness|application)"( is not defined|$)',
+        r'"(DATABASES|INSTALLED_APPS|TIDELOG|TestCase|harness|application)"( is not defined|$)',
         r'"django\.tasks"',
         r'"enqueue" for class "FunctionType"',
     ],

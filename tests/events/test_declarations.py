@@ -40,7 +40,7 @@ EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in
 OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
     - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
-    - {"declare_schedules"}
+    - {"declare_schedules", "declare_handlers", "withdraw_claims"}
 )
 JOB_FIELDS = {
     "payload": {"order": 17},

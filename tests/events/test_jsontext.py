@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
+from contextlib import nullcontext
 from math import inf, nan
 
 import pytest
@@ -146,3 +148,22 @@ def test_python_values_without_a_json_type() -> None:
     for value in (nan, [inf], object(), {1, 2}, b"bytes", {("a",): 1}, ring):
         with pytest.raises(NotStorable):
             from_python(value)
+
+
+@given(st.lists(st.text('[]{}"\\x'), min_size=1, max_size=5), st.sampled_from([512, 513]))
+def test_brackets_and_quotes_in_strings_do_not_count_as_levels(strings, depth):
+    value = strings
+    for level in range(1, depth):
+        text = strings[level % len(strings)]
+        value = [text, value, []] if level % 2 else {text: value}
+    with pytest.raises(NotStorable) if depth > 512 else nullcontext():
+        from_python(value)
+
+
+def test_a_large_nested_value_is_not_copied_to_check_its_depth():
+    value = [[1]] * 200_000
+    tracemalloc.start()
+    text = from_python(value)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 12 * len(text)

@@ -121,7 +121,7 @@ async def continued(name: str, site: Site, *, is_running: bool) -> None:
             await site.has_once(**jobs)
     lost = f"{name}.{CUT[name]}[0] has lost its end, from offset 3 on. The records before offset 7"
     problems = [(health, lost in message) for health, message in await site.problems()]
-    assert problems == ([(Health.WARNING, True)] if CUT[name] else []), name
+    assert problems == ([(Health.ERROR, True)] if CUT[name] else []), name
 
 
 @pytest.fixture

@@ -32,10 +32,11 @@ from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values, scan
 from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
+from tidelog.observer.bookmarks import followed_topic
 from tidelog.roles.engine import Engine
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.takeover import take_over
-from tidelog.roles.observer.offsets import followed_topic, reset_offsets
+from tidelog.roles.observer.offsets import reset_offsets
 from tidelog.roles.projector.projector import AnotherLog, PositionNotInLog, Projector
 from tidelog.runtime.roles import require_topics
 from tidelog.settings import Settings

@@ -75,9 +75,7 @@ def site(own_postgres) -> Iterator[Site]:
     """The installation, shared by all tests. Each uses its own queues and keys."""
     with own_postgres() as folder:
         installation = _Projected.at(folder).having(
-            monitor_access=f"{folder}/monitor.toml",
-            monitor_anonymous="off",
-            trace_url="https://traces.example/{trace_id}",
+            monitor_access=f"{folder}/monitor.toml", trace_url="https://traces.example/{trace_id}"
         )
         with installation.start("up", "shop:app", "--quarantine-after", "0") as process:
             line = process.expect("Dashboard: ")
@@ -116,7 +114,6 @@ def browse(tmp_path: Path, access_file: AccessFile) -> Browse:
     """Open a client of a new monitor. Its Postgres does not exist, so pages with data answer 503."""
 
     def open_client(
-        is_local: bool = True,
         peer: str = "127.0.0.1",
         address: str = "http://127.0.0.1:8377",
         postgres: str | None = f"embedded:{tmp_path}/none",
@@ -129,7 +126,7 @@ def browse(tmp_path: Path, access_file: AccessFile) -> Browse:
                 **{f"monitor_{name}": value for name, value in changes.items()},
             }
         )
-        app = monitor_app(settings, is_local=is_local)
+        app = monitor_app(settings)
         return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(peer, 1)), base_url=address)
 
     return open_client

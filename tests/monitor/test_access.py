@@ -101,8 +101,8 @@ def test_a_folder_that_cannot_be_written_is_reported_once(
     assert len(caplog.records) == 1
 
 
-async def test_other_names_for_this_machine_are_refused(browse: Browse) -> None:
-    async with browse() as browser:
+async def test_only_the_listed_host_names_are_served_if_there_is_a_list(browse: Browse) -> None:
+    async with browse(hosts="jobs.example.org") as browser:
         refused = await browser.get("/jobs", headers={"Host": "evil.example:8377"})
         assert refused.status_code == 421
         forwarded = {"Host": "evil.example", "X-Forwarded-Host": "127.0.0.1"}  # not from a trusted proxy
@@ -110,40 +110,25 @@ async def test_other_names_for_this_machine_are_refused(browse: Browse) -> None:
         assert "TIDELOG_MONITOR_HOSTS" in refused.json()["detail"]
         # Orchestrators ask by address.
         assert (await browser.get("/healthz", headers={"Host": "10.0.0.7"})).status_code == 200
-    async with browse(hosts="jobs.example.org") as browser:
-        # The name is known, but whoever uses it does not sit at this machine.
-        assert (await browser.get("/jobs", headers={"Host": "jobs.example.org"})).status_code == 401
+        for host in ("jobs.example.org", "localhost:8377"):
+            assert (await browser.get("/jobs", headers={"Host": host})).status_code == 401
 
 
-async def test_only_users_of_this_machine_see_jobs_without_signing_in(browse: Browse) -> None:
-    async with browse() as browser:
-        assert (await browser.get("/jobs")).status_code == 503  # allowed, but there is no Postgres
-        for name in ("X-Forwarded-For", "X-Forwarded-Proto", "Forwarded", "X-Real-IP", "Via", "CF-Ray"):
-            assert (await browser.get("/jobs", headers={name: "10.0.0.1"})).status_code == 401, name
-    for setting in ({"trusted_proxies": "10.0.0.0/8"}, {"hosts": "jobs.example.org"}, {"prefix": "/ops"}):
-        async with browse(**setting) as browser:
-            assert (await browser.get("/jobs")).status_code == 401, setting
-    for closed in (browse(anonymous="off"), browse(is_local=False)):
-        async with closed as browser:
-            assert (await browser.get("/jobs")).status_code == 401
-            sent = await browser.get("/?a=1", headers={"Accept": "text/html"})
-            assert (sent.status_code, sent.headers["location"]) == (303, "/sign-in?next=%2F%3Fa%3D1")
-
-
-async def test_a_monitor_with_tokens_warns_if_it_needs_none(browse, access_file, caplog):
-    await browse().aclose()
-    access_file.add_token("ann", "view", None)
-    for closed in (browse(anonymous="off"), browse(is_local=False), browse(prefix="/ops")):
-        await closed.aclose()
-    assert caplog.text == ""
-    await browse().aclose()
-    assert "TIDELOG_MONITOR_ANONYMOUS=off" in caplog.text
+@pytest.mark.parametrize("host", ["127.0.0.1:8377", "jobs.example.org"])
+async def test_nobody_sees_jobs_without_signing_in(browse: Browse, host: str) -> None:
+    async with browse(address=f"http://{host}") as browser:
+        for path in ("/jobs", "/api/v1/jobs", "/api/v1/audit", "/api/v1/events", "/metrics"):
+            assert (await browser.get(path)).status_code == 401, path
+        sent = await browser.get("/?a=1", headers={"Accept": "text/html"})
+        assert (sent.status_code, sent.headers["location"]) == (303, "/sign-in?next=%2F%3Fa%3D1")
+        assert "tidelog monitor link" in (await browser.get("/sign-in")).text
+        assert (await browser.get("/healthz")).status_code == 200
 
 
 async def test_tokens_are_valid_until_they_expire(browse: Browse, access_file: AccessFile) -> None:
     good = access_file.add_token("good", "view", datetime.now(UTC) + timedelta(hours=1))
     old = access_file.add_token("old", "view", datetime.now(UTC) - timedelta(seconds=1))
-    async with browse(is_local=False) as script:
+    async with browse() as script:
         statuses = [
             (await script.get("/jobs", headers={"Authorization": f"Bearer {token}"})).status_code
             for token in (good, old, *["wrong"] * 10, good)
@@ -155,7 +140,7 @@ async def test_a_session_has_the_scopes_of_its_token_and_ends_with_it(
     browse: Browse, access_file: AccessFile
 ) -> None:
     token = access_file.add_token("ann", "view", None)
-    async with browse(anonymous="off") as browser:
+    async with browse() as browser:
         wrong = await browser.post("/sign-in", data={"token": "guess"}, headers=SAME_SITE)
         assert wrong.status_code == 401
         done = await browser.post(
@@ -176,7 +161,7 @@ async def test_signing_in_starts_a_new_session_and_signing_out_ends_it(
     browse: Browse, access_file: AccessFile
 ) -> None:
     form, sessions = {"token": access_file.add_token("ann", "all", None)}, set()
-    async with browse(anonymous="off") as browser:
+    async with browse() as browser:
         for _ in range(2):  # the second time, the browser still has the cookie of an earlier user
             await browser.post("/sign-in", data=form, headers=SAME_SITE)
             sessions |= {cookie.value for cookie in browser.cookies.jar}
@@ -184,7 +169,7 @@ async def test_signing_in_starts_a_new_session_and_signing_out_ends_it(
         assert len(sessions) == 2
         assert (await browser.get("/jobs")).status_code == 503
         copy = {"Cookie": "; ".join(f"{name}={value}" for name, value in browser.cookies.items())}
-        async with browse(anonymous="off") as other:  # without Postgres, it cannot know of a sign-out
+        async with browse() as other:  # without Postgres, it cannot know of a sign-out
             assert (await other.get("/jobs", headers=copy)).status_code == 401
         assert (await browser.post("/sign-out", data=form, headers=SAME_SITE)).status_code == 303
         assert "Postgres has not stored that yet" in (await browser.get("/sign-in")).text
@@ -237,7 +222,7 @@ async def test_a_sign_in_proxy_names_the_user(browse: Browse, access_file: Acces
         ("10.1.2.3", [("X-User", "ann"), ("X-Forwarded-Groups", "ops"), ("X-Forwarded-Groups", "a")], 400),
         ("10.1.2.3", {}, 401),
         ("10.2.0.1", {"X-User": "ann", "X-Forwarded-Groups": "ops"}, 401),
-        ("127.0.0.1", {}, 401),  # whoever configures a proxy wants everybody to sign in
+        ("127.0.0.1", {}, 401),
     ):
         async with browse(peer=peer, **proxy) as browser:
             assert (await browser.get("/jobs", headers=headers)).status_code == status, (peer, headers)
@@ -298,7 +283,7 @@ async def test_a_signed_assertion_names_the_user(
     settings = {"user_header": "X-Assertion", "jwt_issuer": "https://proxy", "jwt_audience": "tidelog"}
     public = signing_key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     other = rsa.generate_private_key(public_exponent=65_537, key_size=2_048)
-    async with browse(peer="203.0.113.9", is_local=False, jwt_keys=jwks, **settings) as browser:
+    async with browse(peer="203.0.113.9", jwt_keys=jwks, **settings) as browser:
         for assertion, status, said in (
             (sign(groups=["ops"]), 503, ""),  # allowed, but there is no Postgres
             (sign(), 403, "ann@example.org does not have the scope `view`"),
@@ -328,7 +313,7 @@ async def test_all_addresses_are_below_the_prefix_of_a_proxy(
     token = access_file.add_token("ann", "cancel", None)
     tls = {"X-Forwarded-Proto": "https", "X-Forwarded-Host": "jobs.example.org", "Accept": "text/html"}
     settings = {"prefix": "/ops/jobs", "trusted_proxies": "127.0.0.1", "hosts": "jobs.example.org"}
-    async with browse(is_local=False, **settings) as browser:
+    async with browse(**settings) as browser:
         to_sign_in = await browser.get(f"{sent}/", headers=tls)
         assert to_sign_in.headers["location"] == "/ops/jobs/sign-in?next=%2Fops%2Fjobs%2F"
         page = await browser.get(f"{sent}/sign-in", headers=tls)
@@ -372,8 +357,9 @@ async def test_an_application_can_mount_it_and_say_who_is_signed_in(tmp_path: Pa
         assert (await browser.post("/jobs/sign-out", headers={"X-Session": "bot"})).status_code == 303
 
 
-async def test_every_answer_has_the_safe_headers(browse: Browse) -> None:
+async def test_every_answer_has_the_safe_headers(browse: Browse, access_file: AccessFile) -> None:
     async with browse() as browser:
+        browser.headers["Authorization"] = f"Bearer {access_file.add_token('ann', 'view', None)}"
         for path, status in (
             ("/sign-in", 200),
             ("/none", 404),
@@ -418,7 +404,7 @@ async def test_requests_are_measured_by_their_routes(
     ]
     before = [count(*request) for request in requests]
     settings = Settings(postgres=f"embedded:{tmp_path}/none", monitor_access=f"{tmp_path}/monitor.toml")
-    app = Starlette(routes=[Mount(path, monitor_app(settings, is_local=True))])
+    app = Starlette(routes=[Mount(path, monitor_app(settings, authorize=lambda _: Access.of("ann", "view")))])
     base = f"http://127.0.0.1{path}"
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url=base) as browser:
         for address in ("/api/v1/queues/mail", "/api/v1/queues/reports", "/queues/mail", "/no/such/page"):
@@ -450,7 +436,7 @@ async def test_the_dashboard_of_up_names_its_port_if_the_usual_one_is_taken(
         port = taken.getsockname()[1]
         async with open_monitor(settings, port=port, any_port=True):
             said = capsys.readouterr().err
-    used = re.search(r"Dashboard: http://127.0.0.1:(\d+)/", said)
+    used = re.search(r"Dashboard: http://127.0.0.1:(\d+) ", said)
     assert used is not None, said
     assert f"Port {port} is taken" in said
-    assert f"`tidelog monitor link --port {used[1]}`" in said
+    assert f"tidelog monitor link --port {used[1]}`" in said

@@ -15,14 +15,14 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from tests.projections.story import DAY, Story, batch_of, records_of
 
 from tidelog.admin.doctor.findings import Finding, Health
 from tidelog.cli.admin import initialise
 from tidelog.log.port import NewRecord
 from tidelog.monitor.api.lists import job_filter
-from tidelog.monitor.app import monitor_app
+from tidelog.monitor.app import Access, monitor_app
 from tidelog.monitor.pages.job_list import FILTERS
 from tidelog.monitor.security.access import AccessFile
 from tidelog.monitor.security.signing import Signer, sign_in_link
@@ -52,9 +52,14 @@ def settings(postgres_dsn: str, tmp_path: Path) -> Settings:
     return Settings.model_validate({"postgres": postgres_dsn, "monitor_access": f"{tmp_path}/monitor.toml"})
 
 
+def view_by_default(request: Request) -> Access | None:
+    """Gives the scope `view` to a browser that has neither a session nor a token."""
+    return None if request.cookies or "authorization" in request.headers else Access.of("bo", "view")
+
+
 @pytest.fixture
 def monitor(settings: Settings) -> FastAPI:
-    return monitor_app(settings, is_local=True)
+    return monitor_app(settings, authorize=view_by_default)
 
 
 @asynccontextmanager
@@ -245,7 +250,7 @@ async def test_all_links_of_all_pages_are_below_the_prefix_of_a_proxy(
     story.enqueue("../..")
     await projection.apply(batch_of(story.events))
     behind_proxy = settings.model_copy(update={"monitor_prefix": "/ops/jobs"})
-    async with browse(monitor_app(behind_proxy, is_local=True)) as browser:
+    async with browse(monitor_app(behind_proxy)) as browser:
         await browser.get(new_link(settings).replace("8377/", "8377/ops/jobs/"))
         found, seen = ["/ops/jobs/"], set()
         while found:

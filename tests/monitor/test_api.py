@@ -41,7 +41,7 @@ def enqueue(api: httpx.Client, *jobs: dict[str, Any]) -> dict[str, str]:
 async def test_every_operation_needs_its_scope_and_no_other(browse: Browse, access_file: AccessFile) -> None:
     tokens = {scope: access_file.add_token(scope, scope, None) for scope in Scope}
     queue = access_file.add_token("queue", " ".join(f"{scope}:mail" for scope in Scope), None)
-    async with browse(is_local=False) as client:
+    async with browse() as client:
         paths = (await client.get("/api/v1/openapi.json")).json()["paths"]
         checked = 0
         for path, operations in paths.items():

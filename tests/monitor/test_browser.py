@@ -54,7 +54,8 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         postgres = process.expect("Projector started", seconds=100).rpartition("Postgres: ")[2]
         assert not (folder / "real").exists(), "the demonstration has used the installation of the settings"
         asyncio.run(add_schedules(postgres.strip().removesuffix(".")))
-        yield process.expect("Dashboard: ").split()[1]
+        port = process.expect("Dashboard: ").split()[1].rpartition(":")[2]
+        yield installation.run("monitor", "link", "--port", port).stdout.strip()
         process.signal(signal.SIGTERM)
         process.end()
 

@@ -83,7 +83,7 @@ WAITS, FAILS = {"does": "wait"}, {"does": "fail"}
 @pytest.fixture(scope="module")
 def site(own_postgres) -> Iterator[Site]:
     with own_postgres() as folder:
-        tidelog = Installation.at(folder).having(monitor_access=f"{folder}/m.toml", monitor_anonymous="off")
+        tidelog = Installation.at(folder).having(monitor_access=f"{folder}/m.toml")
         (folder / "trees.py").write_text(APP, encoding="utf-8")
         with tidelog.start("up", "trees:app", "--quarantine-after", "0") as process:
             yield Site(tidelog, process.expect("Dashboard: ").split()[1].partition("/sign-in")[0])

@@ -182,7 +182,7 @@ async def test_a_backtick_of_a_user_does_not_break_a_suggested_command(postgres_
     story.enqueue("q/waits", signal={"key": "it`s; <b>"})
     async with await Projection.connect(postgres_dsn) as projection:
         await projection.apply(batch_of(story.events))
-    async with browse(monitor_app(settings, is_local=True)) as browser:
+    async with browse(monitor_app(settings, authorize=lambda _: Access.of("ann", "view"))) as browser:
         page = (await browser.get("/jobs/q/waits/why")).text
     assert suggest("signal", "it`s; <b>", queue="q").strip("`") in map(
         unescape, re.findall("<code>(.*?)</code>", page)

@@ -33,9 +33,7 @@ def printed(site, *arguments):
 @pytest.fixture(scope="module")
 def shop(own_postgres):
     with own_postgres() as folder:
-        tidelog = Installation.at(folder).having(
-            monitor_access=f"{folder}/monitor.toml", monitor_anonymous="off"
-        )
+        tidelog = Installation.at(folder).having(monitor_access=f"{folder}/monitor.toml")
         shutil.copy(Path(__file__).with_name("durable_shop.py"), folder / "shop.py")
         (folder / "down-hotel").touch()
         with tidelog.start(

@@ -81,11 +81,11 @@ class Monitor:
 
 @pytest.fixture(scope="module")
 def monitor(site: Site) -> Iterator[Monitor]:
-    """A monitor in its own process, which users of this machine may view."""
+    """A monitor in its own process."""
     token = site.token("limits", "all")
-    with site.installation.having(monitor_anonymous="on").start("monitor", "--port", "0") as process:
+    with site.installation.start("monitor", "--port", "0") as process:
         line = process.expect("Dashboard: ")
-        monitor = Monitor(process.popen.pid, int(re.search(r":(\d+)/sign-in", line)[1]), token)
+        monitor = Monitor(process.popen.pid, int(re.search(r":(\d+) ", line)[1]), token)
         for address in ("/", "/api/v1/problems", "/api/v1/openapi.json"):  # they load modules
             assert monitor.send("GET", address)[0] == 200
         monitor.send("POST", "/mcp", JSON, b"{}")
@@ -126,8 +126,7 @@ def test_no_request_to_any_route_takes_much_or_fails(monitor, tmp_path):
     assert len(found) > 70
     for method, path in found:
         for number, (query, headers, body, refusal) in enumerate(REQUESTS):
-            # Users of this machine may read all that a token may. Their forms take another way.
-            for is_signed_in in (False,) if method == "GET" or refusal else (False, True):
+            for is_signed_in in (False, True):
                 what = method, path, number, is_signed_in
                 with monitor.capped(what):
                     status, text = monitor.send(

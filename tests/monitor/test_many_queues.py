@@ -7,7 +7,7 @@ import re
 
 import pytest
 from bench.monitor import Explained, most_buffers
-from tests.monitor.test_any_job import browse
+from tests.monitor.test_any_job import browse, view_by_default
 from tests.projections.story import DAY, Story, batch_of
 
 from tidelog.cli.admin import initialise
@@ -44,7 +44,7 @@ async def test_pages_and_the_doctor_summarise(settings, access_file, monkeypatch
         return run(postgres, lambda connection: work(Explained(connection, buffers)))
 
     monkeypatch.setattr("tidelog.monitor.connections._STATEMENT_SECONDS", 60)  # the machine may be busy
-    async with browse(monitor_app(settings, is_local=True)) as browser:
+    async with browse(monitor_app(settings, authorize=view_by_default)) as browser:
         findings = (await browser.get("/api/v1/problems")).json()["findings"]
         said = [finding["message"] for finding in findings if finding["check"] == "queues"]
         assert said[0].startswith("queue customer-9999: 1 due job, but no worker")
@@ -84,7 +84,7 @@ async def test_a_queue_is_not_listed_after_its_last_job_unless_it_has_settings(s
     story.pass_time(2 * DAY)
     async with await Projection.connect(settings.postgres) as projection:
         await projection.apply(batch_of(story.events))
-    async with browse(monitor_app(settings, is_local=True)) as browser:
+    async with browse(monitor_app(settings, authorize=view_by_default)) as browser:
         assert [each["queue"] for each in (await browser.get("/api/v1/queues")).json()["queues"]] == [
             "limited"
         ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from html import unescape
 
 import httpx
@@ -12,7 +13,7 @@ import pytest
 from tests.monitor.conftest import Site
 from tests.providers.waiting import wait_until
 
-from tidelog import App, Retry, Settings
+from tidelog import App, Duplicate, Retry, Settings
 from tidelog_events.commands import Claim
 
 
@@ -393,3 +394,27 @@ def test_the_dead_letter_of_a_lost_worker_names_the_setting(site: Site, browser:
         assert client.wait(job_id, 60).state == "DeadLettered"
         assert "Retry(1, max_expiries=3)" in browser.get(f"/jobs/{job_id}").text
         client.purge(job_id)
+
+
+@pytest.mark.parametrize("front", ["ticked", "api", "cli"])
+def test_a_purge_of_many_jobs_keeps_the_keys_of_those_that_succeeded(
+    site: Site, browser: httpx.Client, front: str
+) -> None:
+    address, tag = site.installation.variables["TIDELOG_POSTGRES"], f"cleanup-{front}"
+    with closing(App(Settings(postgres=address)).sync_client()) as client:
+        job = partial(client.enqueue, "greet", {"name": "Ann"}, queue="greetings", on_duplicate="raise")
+        done, dropped = job(key=f"{tag}-done", tags=[tag]), job(key=f"{tag}-dropped", tags=[tag], delay=3_600)
+        client.cancel(dropped)
+        ended = [client.wait(job_id, 60) for job_id in (done, dropped)]
+        assert [each.state for each in ended] == ["Succeeded", "Cancelled"]
+        csrf = csrf_of(browser.get("/jobs", params={"tag": tag}))
+        if front == "ticked":
+            ticked = [f"{each.version} {each.job_id}" for each in ended]
+            browser.post("/ticked/purge", data={"csrf": csrf, "job": ticked})
+        elif front == "api":
+            browser.post("/api/v1/bulk/purge", params={"tag": tag}, headers={"X-CSRF-Token": csrf})
+        else:
+            site.installation.run("purge", "--tag", tag)
+        with pytest.raises(Duplicate, match="was purged"):
+            job(key=f"{tag}-done")
+        client.cancel(job(key=f"{tag}-dropped", delay=3_600))

@@ -117,7 +117,7 @@ def test_a_user_of_one_queue_sees_no_other_on_any_page(site: Site, pages: list[s
 
 async def test_every_page_and_action_needs_its_scope(browse: Browse, access_file: AccessFile) -> None:
     tokens = {scope: access_file.add_token(scope, scope, None) for scope in Scope}
-    async with browse(is_local=False) as client:
+    async with browse() as client:
         for route in ROUTES:
             [method] = (route.methods or set()) - {"HEAD"}
             needed: Scope | None = route.scope  # type: ignore[attr-defined]

@@ -34,7 +34,6 @@ async def settings(postgres_dsn, access_file, log_address):
             "partitions": 2,
             "prefix": f"test-{uuid4().hex}",
             "monitor_access": str(access_file.path),
-            "monitor_anonymous": False,
             **log_address,
         }
     )

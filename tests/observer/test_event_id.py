@@ -16,7 +16,7 @@ def test_another_event_with_the_same_sequence_has_another_id(difference: dict[st
     lost, new = (
         ObserverContext(each, observer_id="ledger") for each in (EVENT, replace(EVENT, **difference))
     )
-    assert lost.idempotency_key == new.idempotency_key
+    assert lost.idempotency_key != new.idempotency_key
     assert lost.event_id != new.event_id
 
 

@@ -24,15 +24,16 @@ def test_a_line_and_its_fields(caplog: pytest.LogCaptureFixture) -> None:
     for event in (first["leased"], dead, resumed_queue):
         write(ObserverContext(event, observer_id="log"))
     leased, failed, resumed = caplog.records
+    leased_id = ObserverContext(first["leased"], observer_id="another").event_id
     assert leased.getMessage() == (
-        "leased billing/invoice-2026-17 Leased at=2026-01-31T12:00:10Z key=1-10 attempt=1 "
-        "worker_id='worker-a.1'"
+        "leased billing/invoice-2026-17 Leased at=2026-01-31T12:00:10Z "
+        f"key={leased_id} attempt=1 worker_id='worker-a.1'"
     )
     assert (leased.levelno, failed.levelno) == (logging.INFO, logging.WARNING)
     assert r"error='no\nxxx" in failed.getMessage()
     assert resumed.getMessage().startswith("queue_resumed billing - at=")
     fields = vars(failed)["tidelog"]
-    assert (fields["type"], fields["idempotency_key"]) == ("dead_lettered", "1-47")
+    assert (fields["type"], fields["idempotency_key"]) == ("dead_lettered", fields["event_id"])
     assert fields["event_id"] == ObserverContext(dead, observer_id="another").event_id
     assert "failure_detail" not in fields
     assert len(fields["error"]) == 501

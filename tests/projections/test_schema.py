@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
+from tests.providers.waiting import until
 
 from tidelog_postgres.errors import ProjectionRefused, SchemaTooNew
 from tidelog_projections.projection import Projection
@@ -86,3 +87,18 @@ async def test_a_role_that_may_only_read_reads(dsn: str, projection: Projection,
     finally:
         await tables.rows(f"DROP OWNED BY {role}")
         await tables.rows(f"DROP ROLE {role}")
+
+
+async def test_three_reads_that_wait_for_a_lock_hold_up_no_other_one(postgres_dsn: str) -> None:
+    async with await Projection.connect(postgres_dsn, migrate=True) as projection:
+        async with Tables.of(postgres_dsn) as other, other.connection.transaction():
+            await other.rows("LOCK tidelog.schedules")
+            waiting = asyncio.gather(*(projection.schedules() for _ in range(3)))
+            blocked = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'schedules'::regclass"
+
+            async def all_wait() -> bool:
+                return await other.tuples(blocked) == [(3,)]
+
+            await until(all_wait)
+            assert await asyncio.wait_for(projection.positions(), 30) == {}
+        await waiting

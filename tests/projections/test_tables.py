@@ -358,6 +358,8 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "watch_job",
         "expire_worker",
         "declare_schedules",
+        "declare_handlers",
+        "withdraw_claims",
     }
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
     assert audit == [

@@ -17,7 +17,7 @@ from tests.releases.stored import RELEASES
 from tests.releases.test_upgraded_schemas import upgrade
 
 from tidelog import Settings
-from tidelog.monitor.app import monitor_app
+from tidelog.monitor.app import Access, monitor_app
 from tidelog.roles.projector import rebuild
 from tidelog_projections.projection import Projection
 
@@ -83,7 +83,9 @@ async def hidden(request, role, owner):
 
 def test_a_reader_of_single_columns_keeps_its_commands_and_pages(hidden, role_dsn, postgres_dsn, tmp_path):
     async def browse():
-        app = monitor_app(Settings(postgres=role_dsn, log=postgres_dsn), is_local=True)
+        app = monitor_app(
+            Settings(postgres=role_dsn, log=postgres_dsn), authorize=lambda _: Access.of("ann", "view")
+        )
         web = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:8377")
         async with app.router.lifespan_context(app), web, await Projection.connect(role_dsn) as projection:
             assert (await projection.diagnose("plain/failed")).may_lack_steps

@@ -26,6 +26,7 @@ from tidelog import (
     TidelogError,
     running,
 )
+from tidelog.monitor.security.access import AccessFile
 from tidelog.testing import Harness
 
 
@@ -134,7 +135,11 @@ async def test_only_the_worker_runs_beside_another_process_and_serves_the_dashbo
         assert await client.call(mail.job(), timeout=SECONDS) == "sent"
         await asyncio.to_thread(wait_until, lambda: free_port in ports())
         async with httpx.AsyncClient(timeout=SECONDS) as browser:
-            assert (await browser.get(f"http://127.0.0.1:{free_port}/", follow_redirects=True)).is_success
+            token = AccessFile(settings.monitor_access).add_token("ann", "view", None)
+            page = await browser.get(
+                f"http://127.0.0.1:{free_port}/", headers={"Authorization": f"Bearer {token}"}
+            )
+            assert page.is_success
     assert state_of_process() == before
 
 

@@ -24,7 +24,6 @@ from tidelog import App, ObserverContext, Retry, Settings, TidelogError, health,
 from tidelog.monitor.app import Access, monitor_app
 from tidelog.runtime.connections import open_log
 from tidelog.testing import Harness
-from tidelog_postgres.small_pools import small_pools
 from tidelog_projections.projection import Projection
 
 
@@ -302,7 +301,6 @@ async def test_statements_share_a_connection_unless_one_is_stuck(settings, monke
     for module in ("tidelog.log.postgres.session", "tidelog_postgres.connection"):
         monkeypatch.setattr(f"{module}.SMALL_POOL_IDLE_SECONDS", 1)
     async with AsyncExitStack() as stack:
-        stack.enter_context(small_pools())
         own = await asyncpg.connect(settings.postgres)
         stack.push_async_callback(own.close)
         opened = open_log(settings) if kind == "log" else await Projection.connect(settings.postgres)

@@ -212,19 +212,49 @@ def test_no_variable_of_a_service_in_kubernetes_can_be_taken_for_a_setting() -> 
     assert [name for name in Settings.model_fields if {"port", "service"} & set(name.split("_"))] == []
 
 
-def test_unknown_names_are_logged(
-    folder: Path, set_variables: SetVariables, caplog: pytest.LogCaptureFixture
-) -> None:
-    (folder / "tidelog.toml").write_text('prefix = "p"\nhistorry = "off"\n')
-    set_variables(POSTGRESS="embedded:x", UNHEARD_OF_THING="1", TEST_KAFKA="1")
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [
+        ("postgress", "postgres"),
+        ("postgres_url", "postgres"),
+        ("log_url", "log"),
+        ("perfix", "prefix"),
+        ("succeeded_retention", "retention_succeeded"),
+        ("historry", "history"),
+        ("retention_dead_letters", "retention_dead_lettered"),
+        ("retention-succeeded", "retention_succeeded"),
+        ("tidelog_prefix", "prefix"),
+    ],
+)
+def test_a_misspelt_name_stops_the_start(name, meant, folder, set_variables) -> None:
+    resembles = rf"is not a setting of Tidelog, but resembles TIDELOG_{meant.upper()} \({meant} in"
+    value = "postgresql://db.example/shop" if name.endswith("url") else "90d"
+    (folder / "tidelog.toml").write_text(f'{name} = "{value}"\n')
+    with pytest.raises(SettingsError, match=f"The key '{name}' of tidelog.toml {resembles}"):
+        Settings()
+    (folder / "tidelog.toml").unlink()
+    set_variables(**{name.upper(): value})
+    with pytest.raises(SettingsError, match=f"The environment variable TIDELOG_{name.upper()} {resembles}"):
+        Settings()
+
+
+@pytest.mark.parametrize("text", ['[tidelog]\nretention_succeeded = "90d"', 'kafka.client_id = "shop"'])
+def test_a_table_in_the_file_stops_the_start(text, folder) -> None:
+    (folder / "tidelog.toml").write_text(text)
+    with pytest.raises(SettingsError, match="settings belong at the top of the file"):
+        Settings()
+
+
+def test_the_names_of_a_later_release_and_of_the_application_are_only_logged(folder, set_variables, caplog):
+    (folder / "tidelog.toml").write_text('kafka_linger = "5s"\nretention_audit = "1w"\n')
+    set_variables(POSTGRES_DB="shop", TEST_KAFKA="1")
     Settings()
 
     ignored = "is not a setting of Tidelog and is ignored."
-    hint = "Did you mean TIDELOG_{} ({} in tidelog.toml)?"
-    assert [record.message for record in caplog.records] == [
-        f"The environment variable TIDELOG_POSTGRESS {ignored} {hint.format('POSTGRES', 'postgres')}",
-        f"The environment variable TIDELOG_UNHEARD_OF_THING {ignored}",
-        f"The key 'historry' of tidelog.toml {ignored} {hint.format('HISTORY', 'history')}",
+    assert caplog.messages == [
+        f"The environment variable TIDELOG_POSTGRES_DB {ignored}",
+        f"The key 'kafka_linger' of tidelog.toml {ignored}",
+        f"The key 'retention_audit' of tidelog.toml {ignored}",
     ]
 
 
@@ -246,7 +276,16 @@ def test_kafka_settings_without_effect_are_logged(
     ]
 
 
-@pytest.mark.parametrize("name", ["shortcut", "keep_for_repair", "monitor_stable_errors"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "shortcut",
+        "keep_for_repair",
+        "monitor_stable_errors",
+        "large_values_within_timeout",
+        "monitor_anonymous",
+    ],
+)
 def test_a_deleted_setting_is_reported_like_any_unknown_name(name, set_variables, caplog) -> None:
     defaults = Settings()
     assert Settings(**{name: False}) == defaults

@@ -114,8 +114,8 @@ def test_a_tilde_is_the_home_directory_and_never_hides_data_in_a_folder_of_that_
     assert read(f"{folder}/~/data") == read("./~/data") == f"{folder}/~/data"
 
 
-def test_a_path_may_be_an_object_and_a_misspelt_argument_is_reported(folder, caplog):
-    assert Settings(store=folder / "store", postgress="postgresql://ann:sesame@db").store == f"{folder}/store"
-    (warning,) = caplog.messages
-    assert "'postgress' of Settings is not a setting" in warning
-    assert "sesame" not in warning
+def test_a_path_may_be_an_object_and_a_misspelt_argument_is_refused(folder):
+    assert Settings(store=folder / "store").store == f"{folder}/store"
+    with pytest.raises(SettingsError, match="'postgress' of Settings is not a setting") as refusal:
+        Settings(postgress="postgresql://ann:sesame@db")
+    assert "sesame" not in str(refusal.value)

@@ -25,10 +25,10 @@ from tidelog.roles.engine import intake
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.codec import decode_transition, values_in
 from tidelog_events.states import JobState
-from tidelog_events.transitions import JobTransition
+from tidelog_events.transitions import JobTransition, Leased, LeaseExpired
 
 _START_SECONDS = 5.0
-_PATIENCE_SECONDS = 1_000
+_PATIENCE_SECONDS = 2_100
 """The default policy has used up its attempts by then. A job that has not ended counts as waiting forever."""
 
 
@@ -36,16 +36,20 @@ class Harm(NamedTuple):
     """What the healthy jobs have suffered.
 
     Attributes:
-        dead_letters: how many were dead-lettered.
+        dead_letters: how many were dead-lettered or quarantined.
         repeats: how many runs they had beyond the first of each.
         wait: the most seconds from the sending of a job to the start of its last run.
         claims: how many claims and watches the workers have sent. Only the scenes of a busy host bound them.
+        releases: how many leases of these jobs ended without a run.
+        expiries: how many of their leases expired, each of which costs an attempt.
     """
 
     dead_letters: int
     repeats: int
     wait: float
     claims: float = inf
+    releases: float = inf
+    expiries: float = inf
 
 
 @dataclass(frozen=True)
@@ -53,10 +57,12 @@ class Site:
     """The installation of a scene. Each worker has ten slots, and serves all queues.
 
     Attributes:
-        retry: the policy of all jobs.
+        retry: the policy of all jobs. Django's tasks have one attempt by default.
         command_seconds: the time that each command costs the engine.
         has_steps: whether a healthy job does its work in three steps.
         reads: whether a healthy job reads the tables, and has a timeout of a minute.
+        strangers: how many of the workers belong to another application, without a handler for these jobs.
+        timeout: that of a job with steps.
     """
 
     retry: Retry = field(default_factory=Retry)
@@ -65,6 +71,8 @@ class Site:
     command_seconds: float = 0.0
     has_steps: bool = False
     reads: bool = False
+    strangers: int = 0
+    timeout: float | None = None
 
 
 class Stream(NamedTuple):
@@ -91,11 +99,28 @@ class Backlog(NamedTuple):
         await day.send(self.jobs, self.seconds)
 
 
+class BehindBadJobs(NamedTuple):
+    """One healthy job behind many of its type that fail at once, while long ones take `busy` slots."""
+
+    busy: int = 0
+    bad: int = 3_000
+
+    async def send(self, day):
+        await day.client.send_many(
+            NewJob("healthy", {"seconds": 3_600}, queue=day.queues[0]) for _ in range(self.busy)
+        )
+        await asyncio.sleep(3)
+        await day.client.send_many(
+            NewJob("healthy", {"seconds": -1}, queue=day.queues[0]) for _ in range(self.bad)
+        )
+        await day.send(1, 1.0)
+
+
 class Scene(NamedTuple):
     """A row of the table. `bounds` is the most harm that it allows."""
 
     trouble: Callable[[Day], Awaitable[None]]
-    load: Stream | Backlog
+    load: Stream | Backlog | BehindBadJobs
     site: Site
     bounds: Harm
 
@@ -148,13 +173,19 @@ class Day(Installation):
         if site.reads:
             self.app.job("healthy", retry=site.retry, timeout=60)(_reading)
         else:
-            self.app.job("healthy", retry=site.retry)(_durable if site.has_steps else _healthy)
+            self.app.job("healthy", retry=site.retry, timeout=site.timeout)(
+                _durable if site.has_steps else _healthy
+            )
         self.app.job("poison", retry=site.retry)(_poison)
+        self._other_app = App(redact=None)
+        self._other_app.job("other")(_healthy)
+        self._strangers = self.workers[: site.strangers]
         self.client = None
         self._scene = scene
         self._sent_at = {}
         self._started_at = {}
         self._runs = Counter()
+        self._events = Counter()
         self._ends = {}
         self._commands = Counter()
         self.network.on_commit = self._take
@@ -170,11 +201,16 @@ class Day(Installation):
         await self.client.send_many(jobs)
 
     def note_run(self, job_id):
+        if job_id not in self._sent_at:
+            return
         self._runs[job_id] += 1
         self._started_at[job_id] = self.scheduler.now
 
     def projection(self):
         return self.tables.open
+
+    def registry(self):
+        return (self._other_app if socket.gethostname() in self._strangers else self.app).registry
 
     def worker_settings(self):
         return WorkerSettings(queues=tuple(self.queues))
@@ -193,10 +229,12 @@ class Day(Installation):
             await asyncio.sleep(1)
         assert not self.ledger.violations, self.ledger.violations
         return Harm(
-            dead_letters=Counter(self._ends.values())[JobState.DEAD_LETTERED],
+            dead_letters=sum(state is not JobState.SUCCEEDED for state in self._ends.values()),
             repeats=self._runs.total() - len(self._runs),
             wait=max(map(self._wait_of, self._sent_at)),
             claims=self._commands["claim"],
+            releases=self._events[Leased] - self._runs.total(),
+            expiries=self._events[LeaseExpired],
         )
 
     def _wait_of(self, job_id):
@@ -212,6 +250,8 @@ class Day(Installation):
                 self._take_event(decode_transition(record.value))
 
     def _take_event(self, event):
+        if isinstance(event, JobTransition) and event.job_id in self._sent_at:
+            self._events[type(event)] += 1
         if isinstance(event, JobTransition) and event.state.is_terminal and event.job_id in self._sent_at:
             self._ends[event.job_id] = event.state
 
@@ -221,6 +261,8 @@ async def _healthy(ctx: JobContext, seconds: float) -> None:
     day.note_run(ctx.job_id)
     if defect := day.defects.get(socket.gethostname()):
         await defect()
+    if seconds < 0:
+        raise ValueError("a bad job")
     await asyncio.sleep(seconds)
 
 
@@ -232,7 +274,15 @@ async def _reading(ctx: JobContext, seconds: float) -> None:
 async def _durable(ctx: StrictContext, seconds: float) -> None:
     ctx.state.note_run(ctx.job_id)
     for number in range(3):
-        await ctx.step(f"part-{number}", asyncio.sleep, seconds / 3)
+        await ctx.step(f"part-{number}", _part, ctx, seconds / 3)
+
+
+async def _part(ctx: StrictContext, seconds: float) -> None:
+    if defect := ctx.state.defects.get(socket.gethostname()):
+        await defect()
+    if seconds < 0:
+        raise ValueError("a bad job")
+    await asyncio.sleep(seconds)
 
 
 async def _poison(ctx: JobContext) -> None:

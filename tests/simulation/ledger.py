@@ -128,7 +128,8 @@ class PartitionFold:
         if isinstance(event, JobEvent | Purged):
             self.unwritten.setdefault(event.job_id, event.sequence)
         if isinstance(event, Purged):
-            is_free = job.purge_requested or is_generated(event.job_id.partition("/")[2])
+            is_freed = job.purge_requested and not job.keep_key
+            is_free = is_freed or is_generated(event.job_id.partition("/")[2])
             self.purged[event.job_id] = None if is_free else event.at
 
 
@@ -142,7 +143,7 @@ class Ledger:
         unanswered: for each command id, how many of its copies in the log have no reply yet.
         may_be_lost: the commands that retention may have deleted before an engine read them.
         revived: the jobs that were revived.
-        restarted: those, and the jobs that were requeued, or enqueued again after their purge.
+        restarted: those, and the jobs that were requeued, or enqueued again after their purge or refusal.
         abandoned: the numbers of the actions that a client did not finish, because it was killed.
     """
 
@@ -168,7 +169,14 @@ class Ledger:
         repairs = RepairChecker(retention, skew + lag)
         self.folds = [
             PartitionFold(
-                LogChecker(retention, n, partitions, repairs=repairs, has_late_timers=has_late_timers)
+                LogChecker(
+                    retention,
+                    n,
+                    partitions,
+                    repairs=repairs,
+                    has_late_timers=has_late_timers,
+                    unhandled=frozenset({"unknown"}),
+                )
             )
             for n in range(partitions)
         ]

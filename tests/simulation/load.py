@@ -6,6 +6,7 @@ The kind in a job's key tells the audit how it must end. Operators touch only th
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -148,6 +149,8 @@ class Actor:
                 await asyncio.sleep(1)
                 continue
             self.ledger.audit.acknowledged(result for result in results if isinstance(result, str))
+        refused = (job for job, result in zip(jobs, results, strict=True) if result != job.job_id)
+        self.ledger.restarted.update(job.job_id for job in refused)  # a late repeat is decided anew
         self._check_parents_are_known(jobs, results)
 
     def _check_parents_are_known(self, jobs, results):
@@ -356,6 +359,41 @@ async def saga(actor):
 
     start = _start_strict(actor, programs, payload, Kind.STEERED, **options)
     await asyncio.gather(start, follow(), _steer_saga(actor, tree))
+
+
+async def saga_with_one_key(actor):
+    """A saga and its child have the same unique key. The saga is cancelled, and the child's undo may fail."""
+    tree = actor.key(Kind.STEERED)
+    paying = ("in_turn", "pay", [("on_cancel", "charge", actor.queue, 0, True), ("wait", "settled", 60)])
+    options = {"queue": actor.queue, "retry": 1, "unique_key": tree, "on_conflict": "replace"}
+    call = ("call", "pay", {"program": paying, "catches": False}, options)
+    program = ("in_turn", "order", [("on_cancel", "reserve", actor.queue, 0, False), call])
+    payload = {"program": program, "catches": False}
+    job = NewJob(strict.wire_name, payload, queue=actor.queue, key=tree, unique_key=tree, workflow_id=tree)
+    await actor.enqueue(job)
+    await asyncio.sleep(2)
+    await insist(actor.client.cancel, job.job_id)
+
+
+async def half_repaired_gather(actor):
+    """Two calls of a gather fail, and a requeue drops the second failure. Another branch then overtakes."""
+    tree, options = actor.key(Kind.STEERED), {"queue": actor.queue, "retry": 1}
+    calls = [
+        ("call", name, {"program": ("step", "try", seconds, 1, 1), "catches": False}, options)
+        for name, seconds in (("first", 0), ("second", 1))
+    ]
+    program = ("gather", "all", [("bare_calls", "calls", calls, None), ("wait", "other", 60)], None)
+    payload = {"program": program, "catches": False}
+    job = NewJob(strict.wire_name, payload, queue=actor.queue, key=tree, workflow_id=tree, retry=Retry(1))
+    await actor.enqueue(job)
+    await asyncio.sleep(3)
+    await insist(actor.client.signal_job, job.job_id, "other", "signal")
+    await asyncio.sleep(1)
+    caller, _, second = _tree(actor, tree)
+    [failure] = [step.name for step in caller.steps.steps if re.fullmatch("failed#.*:second", step.name)]
+    await insist(actor.client.requeue, second.record.job_id)
+    await insist(actor.client.requeue, job.job_id, from_step=failure)
+    await insist(actor.client.signal_job, job.job_id, "other", "signal")
 
 
 def _tree(actor, tree):
@@ -575,6 +613,8 @@ async def change_schedule(actor):
             )
 
 
+RARE_ACTIONS = (saga_with_one_key, half_repaired_gather)
+"""Only stored plans name these. Each does what random actions once did in thousands of seeds."""
 ACTIONS = {
     action.__name__: action
     for action in (
@@ -583,6 +623,7 @@ ACTIONS = {
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
+        *RARE_ACTIONS,
     )
 }
 

@@ -6,7 +6,7 @@ from random import Random
 
 import msgspec
 from tests.simulation.conditions import Fault
-from tests.simulation.load import ACTIONS
+from tests.simulation.load import ACTIONS, RARE_ACTIONS
 
 HOUR = 3_600.0
 WEEK = 7 * 24 * HOUR
@@ -143,7 +143,7 @@ def plan_of(seed, size=1):
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
     special = (*_STRICT_ACTIONS, "backlog", "killer", "saga", "long_jobs")
-    names = [name for name in ACTIONS if name not in special]
+    names = [name for name, action in ACTIONS.items() if name not in special and action not in RARE_ACTIONS]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)

@@ -139,7 +139,8 @@ class _Interpreter:
         try:
             await getattr(self, kind)(name, *arguments)
         except (StepFailed, CallFailed) as error:
-            self._checks.got_failure(error)
+            gathered = [call[1] for call in arguments[0]] if kind == "bare_calls" else []
+            self._checks.got_failure(error, gathered)
             if not self._catches:
                 raise
         return name
@@ -201,7 +202,7 @@ class _Interpreter:
         """Without a function around the calls, the engine begins those that the limit holds back."""
         outputs = await self._ctx.gather(*(self._bare_call(*node[1:]) for node in nodes), limit=limit)
         for node, output in zip(nodes, outputs, strict=True):
-            self._checks.got(node[1], output)
+            self._checks.got(node[1], output, [each[1] for each in nodes])
 
     async def in_turn(self, _name, nodes):
         for node in nodes:

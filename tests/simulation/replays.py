@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from itertools import takewhile
+from math import inf
 
 import orjson
 from tests.torture.history import check_steps
@@ -47,18 +48,24 @@ class Replays:
     def __init__(self, report):
         self.report = report
         self.attempts, self.occurred = {}, set()
-        self._paths = {}
+        self._paths, self._races = {}, {}
 
     def check(self, event, job):
         """`job` is as the event has left it."""
         path = self._paths.setdefault(job.key, [])
         if path and isinstance(event, LeaseExpired | Requeued):
             self.occurred.add(f"{'requeue' if isinstance(event, Requeued) else 'expiry'} after a result")
+        if is_race(event):
+            self._races.setdefault(job.key, set()).add(event.sequence)
         if isinstance(event, Leased):
             self.attempts[event.job_id, event.sequence] = AttemptChecks(self, event, job, path)
         elif isinstance(event, Requeued | StepsDropped):
             kept = {step.sequence for step in job.steps.steps}
-            self._paths[job.key] = list(takewhile(lambda result: result[-1] in kept, path))
+            # The losers of a race that runs again get their recorded results, before all later ones.
+            races = self._races.get(job.key, set())
+            reopened, self._races[job.key] = min(races - kept, default=inf), races & kept
+            valid = {sequence for sequence in kept if sequence < reopened}
+            self._paths[job.key] = list(takewhile(lambda result: result[-1] <= valid, path))
         elif isinstance(event, StepRecorded) and event.state == "Leased":
             self.attempts[event.job_id, job.lease].recorded(event)
 
@@ -104,22 +111,24 @@ class AttemptChecks:
                 f"recorded {value!r}, which {step.name} did not return",
             )
 
-    def got(self, name, result):
+    def got(self, name, result, gathered=()):
         """The handler has got a value, a race's winner, or None from a sleep, a timeout or `on_cancel`."""
         step = self._records.get(name)
-        self._follow(name, result, step if step and _result_in(step) == result else None)
+        self._follow(name, result, step if step and _result_in(step) == result else None, gathered)
 
-    def got_failure(self, error):
+    def got_failure(self, error, gathered=()):
+        """The handler has got the failure of a step or a call."""
         number = f"{error.attempts}:" if isinstance(error, StepFailed) else ""
         failures = (s for name, s in reversed(self._records.items()) if name.startswith(f"failed#{number}"))
-        self._follow(
-            error.name, str(error), next((s for s in failures if s.name.endswith(f":{error.name}")), None)
-        )
+        failure = next((s for s in failures if s.name.endswith(f":{error.name}")), None)
+        self._follow(error.name, str(error), failure, gathered)
 
-    def _follow(self, name, result, step):
+    def _follow(self, name, result, step, gathered):
+        """A gather ends only when all of its calls have, so each of its results needs their records too."""
+        others = [s for s in self._records.values() if s.name.rpartition(":")[2] in gathered]
         self.expect(step is not None, f"got {result!r} from {name}, which the log does not have")
         if self._results == len(self._path):
-            self._path.append((name, result, step and step.sequence))
+            self._path.append((name, result, {each and each.sequence for each in (step, *others)}))
         else:
             self._replays.occurred.add("replay")
             first = self._path[self._results][:2]

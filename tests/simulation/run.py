@@ -26,7 +26,13 @@ from tests.simulation.plan import Action
 from tests.simulation.replays import audit_steps
 from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.slots import FreeSlots
-from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
+from tests.simulation.states import (
+    Projection,
+    differences_from_log,
+    differences_in_future,
+    has_uncommitted_keepers,
+    restored_from_log,
+)
 from tests.torture import audit
 
 from tidelog.core.state.cold import ColdJob
@@ -292,7 +298,8 @@ class _Run(logging.Handler):
             # The last owner may have decided more than it has committed, and a damaged store may have cut
             # one of its decisions short.
             is_whole = Fault.STORE_DAMAGED not in self._installation.conditions.occurred
-            if previous is not None and is_whole and _progress_of(previous) == _progress_of(state):
+            is_level = previous is not None and is_whole and _progress_of(previous) == _progress_of(state)
+            if is_level and not has_uncommitted_keepers(previous, self._ledger.folds[state.partition]):
                 self._check_future(state, previous)
         return term
 

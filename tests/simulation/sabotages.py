@@ -132,8 +132,8 @@ def step_is_recorded_without_the_fence(_real, decision, _worker_id, row):
 
 
 @_sabotage(takeover, "_next_offset", {Invariant.REPLIES})
-async def takeover_decides_commands_again(real, log, source, saved, advice):
-    return await real(log, source, saved and max(saved - 2, 0), advice)
+async def takeover_decides_commands_again(real, log, source, saved, *more):
+    return await real(log, source, saved and max(saved - 2, 0), *more)
 
 
 @_sabotage(intake.Intake, "decide_message", {Invariant.REPLIES})

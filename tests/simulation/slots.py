@@ -16,7 +16,8 @@ _PATIENCE_SECONDS = 1.25
 class FreeSlots:
     """Compares the queues with the workers, between the steps of a run. It takes no step of its own.
 
-    It checks only plans without faults, because a lost command may take 45 s to be repeated.
+    It checks only plans without faults, because a lost command may take 45 s to be repeated. It also waits
+    until every partition has an engine, because an unanswered claim keeps its slot.
 
     Attributes:
         drivers: by process.
@@ -44,6 +45,12 @@ class FreeSlots:
         if now < self._sample_at:
             return
         self._sample_at = now + _SAMPLE_SECONDS
+        served = {
+            state.partition for engine in self._installation.engines.values() for state in engine.states
+        }
+        if len(served) < len(self._installation.ledger.folds):
+            self._since = {}
+            return
         free = [
             (process.host.name, driver._attempts.started)  # noqa: SLF001
             for process, driver in self.drivers.items()

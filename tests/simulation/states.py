@@ -44,7 +44,7 @@ def _in_engine(job):
     return _fields(job) | {
         "ordinal": job.ordinal,
         "lease": (job.lease, job.lease_command_id),
-        "purge_requested": job.purge_requested,
+        "purge_requested": (job.purge_requested, job.keep_key),
         "members": job.joined,
         "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
         "waits": (journal.cursor, journal.waits, journal.timeouts, journal.sleeps),
@@ -56,7 +56,7 @@ def _in_log(job):
     return _fields(job.record) | {
         "ordinal": job.ordinal,
         "lease": (job.lease, job.claim) if job.record.state is JobState.LEASED else (None, None),
-        "purge_requested": job.purge_requested,
+        "purge_requested": (job.purge_requested, job.keep_key),
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
         "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts, job.steps.sleeps),
@@ -95,6 +95,13 @@ def differences_from_log(state, fold):
         for key in table.changed.keys() - table.keys():
             entries.pop(f"{table.prefix}{key}", None)
     yield from _differences(where, found, entries)
+
+
+def has_uncommitted_keepers(state, fold):
+    """Whether a state has renewed the keeper of a job, which takes no event, and the log lacks that."""
+    kept = [job for job in state.jobs.values() if isinstance(job, Job) and job.job_id in fold.entries]
+    pairs = ((job, decode_job(fold.entries[job.job_id])) for job in kept)
+    return any((job.kept_for, job.failure) != (logged.kept_for, logged.failure) for job, logged in pairs)
 
 
 def restored_from_log(state, fold):

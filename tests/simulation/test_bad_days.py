@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.simulation.bad_days import Backlog, Harm, Scene, Site, Stream, play
+from tests.simulation.bad_days import Backlog, BehindBadJobs, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process
 from tests.simulation.troubles import (
     absent_engine,
@@ -20,40 +20,57 @@ from tests.simulation.troubles import (
     slow_worker,
     snoozing_worker,
     stall,
+    stop_behind_a_flood,
     worker_death,
 )
 
 from tidelog import Retry
 
 DEFAULTS = Site()
-ONE_TRY = Site(Retry(max_attempts=1))
-WITH_STEPS = Site(Retry(max_attempts=1), has_steps=True)
-READERS = Site(Retry(max_attempts=1), workers=1, reads=True)
-THREE_TRIES = Site(Retry(max_attempts=3))
-PRODUCTION = Site(Retry(max_expiries=3, jitter=0.2))
+DJANGO = Site(Retry(max_attempts=1, max_expiries=3))
+"""The default of Django's tasks, whose first failure is a dead letter."""
+WITH_STEPS = Site(has_steps=True)
+TIMED_STEPS = Site(has_steps=True, timeout=60)
+READERS = Site(workers=1, reads=True)
+TWO_WORKERS = Site(workers=2)
+DJANGO_PAIR = Site(DJANGO.retry, workers=2)
+STEPS_PAIR = Site(workers=2, has_steps=True)
+TWO_TEAMS = Site(workers=2, strangers=1)
 BUSY_HOST = Site(workers=60, queues=4, command_seconds=0.000_5)
 
-# A worker with its fair share gets one run in four. So 100 jobs with three tries have 31 repeats and 1.6 dead
-# letters on average. In a backlog, only jitter keeps it from failing the same jobs again and again.
+# Without rests, the job behind the bad ones waits for 0.4 s, and for 1 s if one of two workers is busy.
+# A worker that dies costs its jobs the first delay of their retry policy.
 # fmt: off
 SCENES = [
-    #                                                           dead letters, repeats, longest wait
+    #                                                            dead letters, repeats, longest wait
     Scene(nothing,             Stream(40, rate=10),           DEFAULTS,    Harm(0,   0,   0.25)),
-    Scene(failing_worker,      Stream(100, rate=1),           THREE_TRIES, Harm(6,   50,  6.25)),
-    Scene(failing_worker,      Backlog(200),                  PRODUCTION,  Harm(4,   650, 1_000)),
-    Scene(all_workers_failing, Backlog(200),                  ONE_TRY,     Harm(200, 0,   0.25)),
+    Scene(failing_worker,      Stream(100, rate=1),           DEFAULTS,    Harm(0,   20,  15)),
+    Scene(failing_worker,      Backlog(300),                  DEFAULTS,    Harm(0,   350, 15)),
+    Scene(failing_worker,      Backlog(300, seconds=30),      DEFAULTS,    Harm(0,   350, 305)),
+    Scene(failing_worker,      Backlog(60, seconds=1_000),    DEFAULTS,    Harm(0,   80,  1_005)),
+    Scene(failing_worker,      Backlog(300, seconds=30),      DJANGO,      Harm(30,  0,   305)),
+    Scene(failing_worker,      Backlog(300, seconds=30),       WITH_STEPS,  Harm(0,   350, 305)),
+    Scene(nothing,             BehindBadJobs(busy=10),         DJANGO_PAIR, Harm(0,   0,   2)),
+    Scene(nothing,             BehindBadJobs(10, bad=300),     STEPS_PAIR,  Harm(0,   0,   2)),
+    Scene(nothing,             BehindBadJobs(),               DEFAULTS,    Harm(0,   0,   0.85)),
+    Scene(nothing,             BehindBadJobs(busy=10),        TWO_WORKERS, Harm(0,   0,   2)),
+    Scene(all_workers_failing, Backlog(200),                  DJANGO,      Harm(200, 0,   0.25)),
+    Scene(nothing,             Backlog(400, seconds=30),      TWO_TEAMS,   Harm(0,   0,   1_175, releases=0)),
+    Scene(engine_restart,      Backlog(400, seconds=30),      TWO_TEAMS,   Harm(0, 0, 1_175, releases=30)),
     Scene(snoozing_worker,     Stream(100, rate=1),           DEFAULTS,    Harm(0,   60,  30)),
     Scene(snoozing_worker,     Backlog(200),                  DEFAULTS,    Harm(0,   800, 150)),
     Scene(slow_worker,         Stream(60, rate=3),            DEFAULTS,    Harm(0,   0,   0.25)),
-    Scene(worker_death,        Stream(30, rate=5, seconds=3), PRODUCTION,  Harm(0,   10,  5)),
-    Scene(crash_loop,          Stream(30, rate=2, seconds=3), PRODUCTION,  Harm(0,   60,  140)),
-    Scene(poison_job,          Stream(30, rate=2, seconds=3), PRODUCTION,  Harm(0,   10,  70)),
+    Scene(worker_death,        Stream(30, rate=5, seconds=3), DEFAULTS,    Harm(0,   10,  7)),
+    Scene(crash_loop,          Stream(30, rate=2, seconds=3), DEFAULTS,    Harm(0,   60,  140)),
+    Scene(poison_job,          Stream(30, rate=2, seconds=3), DEFAULTS,    Harm(0,   10,  70)),
     Scene(deploy,              Stream(60, rate=4, seconds=3), DEFAULTS,    Harm(0,   0,   0.25)),
+    Scene(stop_behind_a_flood, Backlog(100, seconds=20),      DEFAULTS,    Harm(0,   0,   235, expiries=0)),
     Scene(engine_death,        Stream(60, rate=10),           DEFAULTS,    Harm(0,   0,   11)),
-    Scene(flood,               Backlog(60, seconds=20),       ONE_TRY,     Harm(0,   0,   205)),
+    Scene(flood,               Backlog(60, seconds=20),       DEFAULTS,    Harm(0,   0,   205, expiries=0)),
     Scene(flood,               Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
-    Scene(absent_engine,       Backlog(60, seconds=20),       ONE_TRY,     Harm(0,   0,   205)),
+    Scene(absent_engine,       Backlog(60, seconds=20),       DEFAULTS,    Harm(0,   0,   205, expiries=0)),
     Scene(absent_engine,       Backlog(40, seconds=150),      WITH_STEPS,  Harm(0,   0,   0.25)),
+    Scene(absent_engine,       Backlog(40, seconds=30),       TIMED_STEPS, Harm(0,   0,   0.25)),
     Scene(absent_projector,    Backlog(12),                   READERS,     Harm(0,   0,   3_603)),
     Scene(engine_restart,      Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   3.5, claims=500)),
     Scene(stall,               Stream(56, rate=4, seconds=0), BUSY_HOST,   Harm(0,   0,   4.5, claims=650)),

@@ -100,3 +100,11 @@ async def deploy(day):
     for host in day.workers:
         await asyncio.sleep(_CALM_SECONDS)
         day.stop(host)
+
+
+async def stop_behind_a_flood(day):
+    """The workers are replaced while their claims wait in the log, behind 200 s of other commands."""
+    await flood(day)
+    await asyncio.sleep(30)
+    for host in day.workers:
+        day.stop(host)

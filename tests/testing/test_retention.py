@@ -295,6 +295,40 @@ async def test_a_purge_by_hand_is_immediate_and_frees_the_key(h, other):
     await h.enqueue(work.job(), key="merge", queue=other, on_duplicate="raise")
 
 
+async def is_taken(h, key):
+    try:
+        await h.enqueue(work.job(), key=key, on_duplicate="raise")
+    except Duplicate:
+        return True
+    return False
+
+
+async def test_a_purge_by_filter_keeps_only_the_keys_of_succeeded_jobs(h):
+    broken.add("a/failed")
+    for key in ("succeeded", "failed", "cancelled"):
+        await h.enqueue(work.job(), key=key)
+    await h.client.cancel("a/cancelled")
+    await h.advance(DAY / 2)
+    assert (await h.client.jobs(queue="a").purge()).done == 3
+    assert h.jobs() == []
+    assert [await is_taken(h, key) for key in ("succeeded", "failed", "cancelled")] == [True, False, False]
+    await h.advance(91 * DAY)
+    assert not await is_taken(h, "succeeded")
+
+
+@pytest.mark.parametrize("purges", ["filter", "filter filter", "filter id", "id filter"])
+async def test_a_parent_whose_purge_waits_keeps_its_key_unless_it_was_named(h, purges):
+    parent = await h.enqueue(work.job(), key="parent")
+    await h.enqueue(work.job(), key="child", parents=[parent], delay=3_600)
+    await h.advance(SECOND)
+    for purge in purges.split():
+        await (h.purge(parent) if purge == "id" else h.client.jobs(queue="a").purge())
+    assert h.job(parent) is not None
+    await h.advance(7_200 * SECOND)
+    assert h.job(parent) is None
+    assert await is_taken(h, "parent") is ("id" not in purges)
+
+
 @pytest.mark.parametrize("has_failed", [False, True])
 async def test_an_endless_chain_does_not_pile_up(h, other, has_failed):
     broken.add("a/night-0" if has_failed else "")

@@ -234,3 +234,22 @@ async def test_the_remedy_for_too_many_parents_of_a_failure_hook_is_an_observer(
         await h.start_workflow(workflow)
         await h.run_until_idle()
     assert failed == [workflow.id]
+
+
+async def test_jobs_that_wait_for_the_same_jobs_share_their_joins_and_are_repaired_together() -> None:
+    workflow = Workflow("wide", key="1")
+    parts = [workflow.add(f"part-{number}", work.job(), queue="crm") for number in range(40)]
+    for number in range(10):
+        workflow.add(f"report-{number}", work.job(), after=parts)
+    workflow.add("clean-up", work.job(), after=parts, mode="OnAnyTerminal")
+    assert len(workflow.jobs) == 40 + 10 + 1 + 2 * 3
+    broken.add("part-7")
+    async with Harness(app, worker=WORKER, partitions=3) as h:
+        await h.client.start_workflow(workflow)
+        await h.advance(60)
+        assert [name for name in ran if not name.startswith("part")] == ["clean-up"]
+        await h.advance(5 * 86_400)
+        broken.clear()
+        await h.client.repair_workflow(workflow.id)
+        await h.advance(60)
+        assert sum(name.startswith("report") for name in ran) == 10

@@ -22,6 +22,8 @@ from tests.topics.test_source import TRACE
 from tidelog import Sink, Source
 from tidelog.admin.doctor.examine import Target, examine
 from tidelog.log.address import open_log
+from tidelog.util.clock import wall_clock
+from tidelog_events.instants import SECOND
 
 
 def echo(shop: Shop, name: str | None = None, **options: object):
@@ -286,9 +288,10 @@ async def test_lost_offsets_stop_it_instead_of_repeating_or_skipping(shop: Shop)
 
 async def test_metrics_and_doctor_show_a_dead_source_beside_a_running_sink(shop: Shop) -> None:
     async def has_only_the_source_failed() -> bool:
-        findings = await examine(replace(Target.of(shop.settings), requires_observers=True), ["observers"])
-        errors = [one.message for one in findings if one.health == "error" and shop.name in one.message]
-        return errors == [f"{shop.source} has no process in its consumer group"]
+        later = replace(Target.of(shop.settings), clock=lambda: wall_clock() + 120 * SECOND)
+        findings = await examine(later, ["observers"])
+        errors = [one.title for one in findings if one.health == "error" and shop.name in one.message]
+        return errors == [f"The observer {shop.source} does not run"]
 
     echo(shop, source=shop.orders)
     await shop.create(shop.orders)
@@ -297,6 +300,7 @@ async def test_metrics_and_doctor_show_a_dead_source_beside_a_running_sink(shop:
         async with shop.observing(shop.source, metrics=True):
             assert value("observer_running", observer=shop.source) == 1
         assert [value("observer_running", observer=name) for name in (shop.sink, shop.source)] == [1, None]
+        await shop.produce((b"a", {"number": 1}))
         await until(has_only_the_source_failed)
 
 

@@ -28,6 +28,7 @@ from tidelog_projections.read.jobs import MAX_COUNTED
 from tidelog_projections.read.order import StoppedKey, stopped_keys
 from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
+from tidelog_projections.tables.installation import acknowledged_until
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.schedules import broken, skipping
 from tidelog_projections.tables.statistics import Activity, activity
@@ -59,12 +60,24 @@ SELECT DISTINCT ON (j.queue) j.queue, count(*) OVER (PARTITION BY j.queue), j.jo
 ) AS last WHERE j.returned > 0 AND j.wait IS NULL AND last.type = 'returned' AND last.error IS NOT NULL
 ORDER BY j.queue, j.job_id
 """
+_SAVED_LOSSES: Final = " UNION ALL ".join(
+    f"SELECT '{table}', count(*), max(saved_at) FROM tidelog.{table} HAVING count(*) > 0"
+    for table in ("lost_jobs", "lost_changes")
+)
 _FAILED_RECORDS: Final = f"""
 SELECT wire_name, queue, state, count(*) FROM (
     SELECT job_id, wire_name, queue, state, order_position FROM tidelog.jobs
     WHERE state_ordinal IN (5, 6) LIMIT {MAX_COUNTED}
 ) AS failed WHERE order_position IS NULL AND job_id ~ '{OF_SOURCE.pattern}' GROUP BY wire_name, queue, state
 """
+
+
+class SavedLoss(NamedTuple):
+    """How many rows `lost_jobs` or `lost_changes` has, and when the newest one was saved."""
+
+    table: str
+    rows: int
+    at: Instant
 
 
 class ReturnedJobs(NamedTuple):
@@ -90,7 +103,9 @@ class Inspection:
         clock_within: the possible error of `clock_ahead`, in seconds: half the round trip.
         positions: the position in each partition.
         rejects: how many records are in `projection_rejects`.
-        newest_reject: why the newest of them was rejected.
+        newest_reject, rejected_at: why and when the newest of them was rejected.
+        saved_losses: what the log has lost, as far as the role may read it.
+        acknowledged_until: the time of the newest loss that an operator has acknowledged.
         queues: all queues that have jobs or settings, or had jobs in the last ten minutes.
         recent: what happened in the last ten minutes, by queue and job type.
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
@@ -119,6 +134,9 @@ class Inspection:
     positions: dict[Partition, ProjectionPosition] = field(default_factory=dict)
     rejects: int = 0
     newest_reject: str | None = None
+    rejected_at: Instant | None = None
+    saved_losses: tuple[SavedLoss, ...] = ()
+    acknowledged_until: Instant | None = None
     queues: tuple[QueueLoad, ...] = ()
     recent: tuple[Activity, ...] = ()
     usual: tuple[Activity, ...] = ()
@@ -237,9 +255,18 @@ async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
     failing: list[StepFailureGroup] = []
     with suppress(InsufficientPrivilegeError):
         failing = (await step_groups(connection, limit=100))[0]
+    losses: list[SavedLoss] = []
+    with suppress(InsufficientPrivilegeError):
+        losses = [SavedLoss(*row) for row in await connection.fetch(_SAVED_LOSSES)]
+    ((rejects, rejected_at),) = await connection.fetch(
+        "SELECT count(*), max(at) FROM tidelog.projection_rejects"
+    )
     return {
         "failing_steps": tuple(failing),
-        "rejects": await connection.fetchval("SELECT count(*) FROM tidelog.projection_rejects"),
+        "saved_losses": tuple(losses),
+        "acknowledged_until": await acknowledged_until(connection),
+        "rejects": rejects,
+        "rejected_at": rejected_at,
         "newest_reject": await connection.fetchval(
             "SELECT reason FROM tidelog.projection_rejects ORDER BY at DESC, log_offset DESC LIMIT 1"
         ),

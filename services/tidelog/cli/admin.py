@@ -13,7 +13,7 @@ import typer
 
 from tidelog.admin.doctor.checks import CHECKS
 from tidelog.cli.common import catch_up, read_settings
-from tidelog.cli.console import print_json, print_line, print_message, print_table
+from tidelog.cli.console import print_json, print_line, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.cli.progress import TERMINAL
@@ -41,17 +41,18 @@ async def doctor(
     only: Annotated[
         str | None, typer.Option(metavar="A,B", help=f"Run only these checks: {_CHOICES}.")
     ] = None,
-    require_observers: Annotated[
+    acknowledge: Annotated[
         bool,
         typer.Option(
-            "--require-observers", help="An observer, source or sink without a process is an error."
+            "--acknowledge", help="Report the losses of data one last time. A later loss is an error again."
         ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Check the installation for problems. It changes nothing, except for a test value in a store.
 
-    Exit codes: 0 no errors, 1 errors, 3 the log or Postgres does not answer.
+    Exit codes: 0 no errors, 1 errors, 3 the log or Postgres does not answer. A loss of data is an error until
+    you acknowledge it.
     """
     from tidelog.admin.doctor.examine import Target, examine
     from tidelog.admin.doctor.findings import Health
@@ -59,11 +60,12 @@ async def doctor(
 
     settings = read_settings()
     checks = _parse_checks(only)
+    if acknowledge and only is not None:
+        raise UsageError("--acknowledge covers all losses, so it needs all checks. Leave out --only.")
     databases = sorted({settings.postgres, *settings.outboxes, *([] if settings.kafka else [settings.log])})
-    target = replace(
-        Target.of(settings), requires_observers=require_observers, large_values=settings, databases=databases
-    )
-    report = DoctorView.of(await examine(target, checks))
+    target = replace(Target.of(settings), large_values=settings, databases=databases)
+    findings = await examine(target, checks)
+    report = DoctorView.of(await _acknowledged(settings, findings) if acknowledge else findings)
     if as_json:
         print_json(report)
     else:
@@ -74,6 +76,20 @@ async def doctor(
         raise typer.Exit(ExitCode.UNREACHABLE)
     if report.health is Health.ERROR:
         raise typer.Exit(ExitCode.FAILED)
+
+
+async def _acknowledged(settings: Settings, findings: list[Finding]) -> list[Finding]:
+    """Acknowledge the losses among the findings, and return them as no errors any more."""
+    from tidelog.admin.doctor.findings import Health
+    from tidelog_projections.tables import installation
+
+    if times := [finding.lost_at for finding in findings if finding.lost_at is not None]:
+        async with open_projection(settings) as projection:
+            await projection.read(installation.acknowledge, max(times))
+    return [
+        each if each.lost_at is None else replace(each, health=Health.OK, advice="It is acknowledged.")
+        for each in findings
+    ]
 
 
 def _line(finding: Finding) -> str:
@@ -146,15 +162,16 @@ async def rebuild(
     Unfinished jobs that the log lacks are saved for `tidelog enqueue-lost`.
     """
     from tidelog.admin.move.target import check_complete
+    from tidelog.inspection.belonging import check_no_other_tables
 
     settings = read_settings()
-    async with open_log(settings) as log, open_projection(settings, create=True) as projection:
-        if not force:
-            await check_complete(log, settings.topics)
-            await _refuse_empty_log(log, settings, projection)
-        done = await rebuild_and_report(log, settings, projection, TERMINAL)
-    if done.lost:
-        print_message(f"tidelog: Jobs that the log lacks, saved for `tidelog enqueue-lost`: {done.lost}")
+    async with open_log(settings) as log:
+        await check_no_other_tables(log, settings)
+        async with open_projection(settings, create=True) as projection:
+            if not force:
+                await check_complete(log, settings.topics)
+                await _refuse_empty_log(log, settings, projection)
+            done = await rebuild_and_report(log, settings, projection, TERMINAL)
     if as_json:
         print_json({"partitions": done.partitions, "jobs": done.jobs, "transitions": done.transitions})
     else:
@@ -170,7 +187,7 @@ async def _refuse_empty_log(log: Log, settings: Settings, projection: Projection
             f"The tables have jobs, but the log {log.address} never had one, so a rebuild would remove them"
             " all. Check TIDELOG_LOG and TIDELOG_PREFIX. After an upgrade from 0.1.0, run `tidelog init`,"
             " which imports the log. If the log is lost, `tidelog restore` needs these tables. To start"
-            " without the jobs, set TIDELOG_POSTGRES to another database"
+            " without the jobs, run `tidelog init --anew`"
         )
 
 

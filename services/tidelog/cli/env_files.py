@@ -34,6 +34,10 @@ _EMPTY: Final = (
     "has a default for a variable that is set but empty, so the default does not apply. Unset that variable, "
     "or give it a value"
 )
+_QUOTED: Final = (
+    "has ${…} in single quotes, which python-dotenv expands and a shell does not. Put a reference in double "
+    "quotes. If the ${ belongs to the value, write it as ${:-$}{"
+)
 _UNEXPANDED: Final = (
     "has a $ that is not expanded. Write a variable as ${NAME} or ${NAME:-default}. If the $ belongs to the "
     "value, as in a password or the name of an existing folder, put the value in single quotes"
@@ -91,6 +95,8 @@ def _parse(path: Path) -> Iterator[_Line]:
         if name is not None:
             is_single_quoted = original.partition("=")[2].lstrip().startswith("'")
             atoms = None if value is None else list(parse_variables(value))
+            if is_single_quoted and any(isinstance(atom, Variable) and atom.name for atom in atoms or ()):
+                raise typer.BadParameter(f"{place} {_QUOTED}.")
             yield _Line(place, name, atoms, is_single_quoted)
 
 

@@ -43,6 +43,14 @@ async def init(
             help="As --move-log, but only finish a move that has switched to Kafka, and begin none.",
         ),
     ] = False,
+    anew: Annotated[
+        bool,
+        typer.Option(
+            "--anew",
+            help="Also create what this installation has had and lost: its tables, its topics or its folder "
+            "of large values. It deletes no topic and no value, and rebuilds tables that do not fit the log.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
     skip_indexes: Annotated[
         bool,
@@ -55,7 +63,8 @@ async def init(
     """Create the topics and the Postgres schema. Safe to repeat.
 
     Upgrades an older schema, builds its new indexes beside running jobs, and applies TIDELOG_LOG_RETENTION.
-    Fails if existing topics have incompatible settings.
+    Fails if existing topics have incompatible settings, or if the tables or topics of a used installation are
+    missing.
     """
     from tidelog_projections.versions import SCHEMA_VERSION
 
@@ -64,7 +73,7 @@ async def init(
         if not move_log:
             await _refuse_new_move(settings)
         await move_if_in_postgres(settings)
-    result = await initialise(settings, reply_partitions)
+    result = await initialise(settings, reply_partitions, anew=anew)
     if not skip_indexes and result.schema_found:  # a new schema has all its indexes
         await _build_indexes(settings)
     if as_json:

@@ -115,7 +115,7 @@ async def move_if_in_postgres(settings: Settings) -> None:
                     f"The tables in Postgres have jobs, but {target.address} has nothing in"
                     f" {topics.transitions}. Check TIDELOG_LOG, TIDELOG_PREFIX and the data of the brokers."
                     " If the topics are lost, run `tidelog restore` from a mirror. To start without these"
-                    " jobs, set TIDELOG_POSTGRES to another database."
+                    " jobs, run `tidelog init --anew`."
                 )
             return
         async with (

@@ -256,6 +256,38 @@ async def _forget(observer_id: str, *, as_json: bool) -> None:
         _warn_of_known_records(observer_id, "beginning", "let the source start, stop it, and ")
 
 
+@app.command("hand-over")
+def hand_over(
+    observer_id: ObserverIdArgument,
+    application: Annotated[
+        str | None,
+        typer.Argument(metavar="APPLICATION", help="As in App(name=…). Leave it out for one without a name."),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Give an observer to another application, or to one that was renamed.
+
+    The observer keeps its position and its dead letters. Running processes of the old owner continue, but no
+    new one starts.
+    """
+    command(_hand_over)(observer_id, application, as_json=as_json)
+
+
+async def _hand_over(observer_id: str, application: str | None, *, as_json: bool) -> None:
+    from tidelog.observer.bookmarks import Bookmark, Bookmarks, write_bookmark
+
+    settings = read_settings()
+    async with open_log(settings) as log:
+        if (await Bookmarks(log, settings.topics).of(observer_id)) == Bookmark():
+            raise CommandFailed(
+                "NotFound", f"There is no observer {observer_id!r}. `tidelog observers` lists all."
+            )
+        await write_bookmark(
+            log, settings.topics, observer_id, Bookmark(owner=application or "", is_handover=True)
+        )
+    print_result("Ok", {"observer": observer_id, "application": application}, as_json=as_json)
+
+
 def _warn_of_known_records(source_id: str, start: str, first: str = "") -> None:
     print_message(
         "Records that already had a job will not run again while Tidelog remembers its id. To run them, "

@@ -63,4 +63,4 @@ def _progress(unit: str) -> Iterator[ShowProgress]:
         yield bar.show
 
 
-TERMINAL: Final = Reporter(print_message, _progress)
+TERMINAL: Final = Reporter(print_message, _progress, lambda: sys.stderr.isatty() and json_handler() is None)

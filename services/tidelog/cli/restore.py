@@ -91,11 +91,6 @@ async def restore(
         )
         print_line(f"Records with commands that engines will decide: {report.commands}")
         print_line(f"Observers that continue: {', '.join(report.observers) or 'none'}")
-        print_line(
-            "Later events get sequences that were in use, so `ctx.idempotency_key` and the `id` of webhooks"
-            " repeat. Use `event_id`, or forget the keys of each partition from this one on: "
-            + ", ".join(f"{partition}-{cut.events.stop}" for partition, cut in enumerate(report.cuts))
-        )
         saved, unfinished = await projection.read(lost_jobs.count)
         print_line(f"Jobs that the log lacks, saved in tidelog.lost_jobs: {saved}")
         if unfinished:

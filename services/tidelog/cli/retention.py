@@ -30,7 +30,7 @@ async def retention(
         ),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Even if that deletes events that were not processed yet.")
+        bool, typer.Option("--force", help="Even if that deletes records that were not processed yet.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,8 +84,9 @@ async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
     async def deleted(tp: TopicPartition) -> range:
         return range(await log.start_offset(tp), await log.offset_at(tp, oldest))
 
-    count = await log.partitions(topics.transitions)
-    doomed = [await deleted(TopicPartition(topics.transitions, number)) for number in range(count)]
+    tps = [TopicPartition(topics.transitions, n) for n in range(await log.partitions(topics.transitions))]
+    # In Postgres, retention waits for the readers of events.
+    doomed = [await deleted(tp) if log.is_shared else range(0) for tp in tps]
     async with open_projection(settings) as projection:
         projected = {int(number): at.next_offset for number, at in (await projection.positions()).items()}
     needs = []

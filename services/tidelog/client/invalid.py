@@ -10,6 +10,7 @@ from tidelog_events.replies import Result
 from tidelog_events.states import DependencyMode
 
 _SHOWN_CHARS: Final = 60
+_MESSAGE_CHARS: Final = 1_000
 
 
 def shown(text: str) -> str:
@@ -35,6 +36,8 @@ class InvalidCommand(CommandRefused):
     result = Result.INVALID
 
     def __init__(self, field: str, message: str) -> None:
+        if len(message) > _MESSAGE_CHARS:  # it quotes its input, and its ends say what is wrong
+            message = f"{message[: _MESSAGE_CHARS // 2]}…{message[-_MESSAGE_CHARS // 2 :]}"
         super().__init__(f"Invalid command: {message}")
         self.field = field
         self.message = message

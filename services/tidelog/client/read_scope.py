@@ -1,6 +1,8 @@
 """The reads of a handler or an observer wait for the tables, however long these are behind or away.
 
 Failing instead would use up attempts and repeat the handler's work, for a fault that is not the job's.
+For the same reason, timeouts rest during such a wait, and while a command waits for its engine. A command
+does not rest them while a step works in another branch, since that step may hang.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _logger: Final = logging.getLogger("tidelog.client.client")
 TRY_SECONDS: Final = 1.0
 """The timeout of each try of a read. Between its tries, a read notices that its handler should stop."""
 _SLOW_SECONDS: Final = 0.25
-"""A read that takes longer counts as waiting."""
+"""A read or a command that takes longer counts as waiting."""
 _PROBLEM_SECONDS: Final = 5.0
 """Operators are told of a longer wait. A projector that is replaced in a deploy is back by then."""
 
@@ -37,7 +39,7 @@ _problems: Final[dict[ReadScope, str]] = {}
 
 
 class ReadScope:
-    """An attempt of a handler, or a delivery to an observer. Its owner overrides the first three methods.
+    """An attempt of a handler, or a delivery to an observer. Its owner overrides the first four methods.
 
     Attributes:
         since: its reads show what the log had at this time of the monotonic clock.
@@ -45,8 +47,10 @@ class ReadScope:
     """
 
     interruption: Exception | None = None
-    _waiting = 0
+    _reads = 0
     """How many of its reads wait. They may be on different event loops."""
+    _commands = 0
+    _steps = 0
 
     def __init__(self, since: float) -> None:
         self.since = since
@@ -56,6 +60,9 @@ class ReadScope:
         return False
 
     def on_waiting(self, *, is_waiting: bool) -> None:
+        """It now only waits for the tables or for an engine, or no longer does."""
+
+    def on_reading(self, *, is_waiting: bool) -> None:
         """The first of its reads has begun to wait, or the last one has ended."""
 
     def on_problem(self, problem: str | None) -> None:
@@ -69,7 +76,7 @@ class ReadScope:
             nonlocal is_waiting
             if not is_waiting:
                 is_waiting = True
-                self._count_waiting(1)
+                self._count(reads=1)
 
         timer = asyncio.get_running_loop().call_later(usual_seconds + _SLOW_SECONDS, begin_waiting)
         try:
@@ -91,15 +98,25 @@ class ReadScope:
         finally:
             timer.cancel()
             if is_waiting:
-                self._count_waiting(-1)
+                self._count(reads=-1)
 
-    def _count_waiting(self, change: int) -> None:
+    def _count(self, *, reads: int = 0, commands: int = 0, steps: int = 0) -> None:
+        """Add to the reads and commands that wait, and to the steps that work meanwhile."""
         with _lock:
-            before, self._waiting = self._waiting, self._waiting + change
-            if not self._waiting and _problems.pop(self, None) is not None:
+            was_waiting, was_reading = self._only_waits, self._reads > 0
+            self._reads += reads
+            self._commands += commands
+            self._steps += steps
+            if not self._reads and _problems.pop(self, None) is not None:
                 self.on_problem(None)
-            if not before or not self._waiting:
-                self.on_waiting(is_waiting=not before)
+            if was_reading != (self._reads > 0):
+                self.on_reading(is_waiting=not was_reading)
+            if was_waiting != self._only_waits:
+                self.on_waiting(is_waiting=not was_waiting)
+
+    @property
+    def _only_waits(self) -> bool:
+        return self._reads > 0 or (self._commands > 0 and not self._steps)
 
     def _report(self, error: Exception) -> None:
         problem = str(error)
@@ -112,26 +129,64 @@ class ReadScope:
         _logger.log(_reminder.log_level, "%s", waiting_readers())
 
 
-class _TimedReads(ReadScope):
-    """The reads within a timeout, which rests while they wait."""
+class _InnerScope(ReadScope):
+    """A block within a scope, which passes its waits on. For that scope, the whole block is one command."""
 
-    def __init__(self, outer: ReadScope, timeout: asyncio.Timeout) -> None:
+    def __init__(self, outer: ReadScope) -> None:
         super().__init__(outer.since)
         self._outer = outer
+
+    def should_stop(self) -> bool:
+        return self._outer.should_stop()
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        self._outer._count(commands=1 if is_waiting else -1)  # noqa: SLF001
+
+    def on_reading(self, *, is_waiting: bool) -> None:
+        self._outer._count(reads=1 if is_waiting else -1)  # noqa: SLF001
+
+    def on_problem(self, problem: str | None) -> None:
+        self._outer.on_problem(problem)
+
+
+class _StepScope(_InnerScope):
+    """The function of a step. It counts as working while it runs, unless it only waits itself."""
+
+    _is_running = False
+    _is_counted = False
+
+    def set_running(self, *, is_running: bool) -> None:
+        with _lock:
+            self._is_running = is_running
+            self._recount()
+
+    def on_waiting(self, *, is_waiting: bool) -> None:
+        super().on_waiting(is_waiting=is_waiting)
+        self._recount()
+
+    def _recount(self) -> None:
+        is_working = self._is_running and not self._only_waits
+        if is_working != self._is_counted:
+            self._is_counted = is_working
+            self._outer._count(steps=1 if is_working else -1)  # noqa: SLF001
+
+
+class _TimedScope(_InnerScope):
+    """A block with a timeout, which rests while the block waits."""
+
+    def __init__(self, outer: ReadScope, timeout: asyncio.Timeout) -> None:
+        super().__init__(outer)
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._left = 0.0
 
     def should_stop(self) -> bool:
-        return self._timeout.expired() or self._outer.should_stop()
+        return self._timeout.expired() or super().should_stop()
 
     def on_waiting(self, *, is_waiting: bool) -> None:
-        self._outer._count_waiting(1 if is_waiting else -1)  # noqa: SLF001
+        super().on_waiting(is_waiting=is_waiting)
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._pause if is_waiting else self._resume)
-
-    def on_problem(self, problem: str | None) -> None:
-        self._outer.on_problem(problem)
 
     def _pause(self) -> None:
         self._left = (self._timeout.when() or 0.0) - self._loop.time()
@@ -150,15 +205,52 @@ read_scope: Final[ContextVar[ReadScope | None]] = ContextVar("tidelog_read_scope
 
 @asynccontextmanager
 async def timeout_without_waits(seconds: float) -> AsyncIterator[None]:
-    """As `asyncio.timeout`, but the time in which the block's reads wait for the tables does not count."""
+    """As `asyncio.timeout`, but the time in which the block waits for the installation does not count."""
     async with asyncio.timeout(seconds) as timeout:
         outer = read_scope.get()
-        token = read_scope.set(None if outer is None else _TimedReads(outer, timeout))
+        token = read_scope.set(None if outer is None else _TimedScope(outer, timeout))
         try:
             yield
         finally:
             with suppress(ValueError):  # the garbage collector closes a coroutine in any context
                 read_scope.reset(token)
+
+
+def waiting_for_engine(scope: ReadScope | None, reply: Awaitable[T]) -> Awaitable[T]:
+    """Await the reply to a command. If it is late, the timeouts of the scope rest."""
+    return reply if scope is None else _await_engine(scope, reply)
+
+
+async def _await_engine(scope: ReadScope, reply: Awaitable[T]) -> T:
+    is_waiting = False
+
+    def begin_waiting() -> None:
+        nonlocal is_waiting
+        is_waiting = True
+        scope._count(commands=1)  # noqa: SLF001
+
+    timer = asyncio.get_running_loop().call_later(_SLOW_SECONDS, begin_waiting)
+    try:
+        return await reply
+    finally:
+        timer.cancel()
+        if is_waiting:
+            scope._count(commands=-1)  # noqa: SLF001
+
+
+async def working(step: Awaitable[T]) -> T:
+    """Await the function of a step. Meanwhile, the commands of other branches rest no timeout."""
+    if (outer := read_scope.get()) is None:
+        return await step
+    scope = _StepScope(outer)
+    token = read_scope.set(scope)
+    scope.set_running(is_running=True)
+    try:
+        return await step
+    finally:
+        scope.set_running(is_running=False)
+        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+            read_scope.reset(token)
 
 
 def waiting_readers() -> str:

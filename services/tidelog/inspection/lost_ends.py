@@ -17,16 +17,15 @@ from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.util.clock import gather
 from tidelog.util.shell import suggest
-from tidelog_events.instants import SECOND
 
-REPORTED_FOR: Final = 7 * 86_400 * SECOND
-"""How long `tidelog doctor` reports a loss."""
+_KEPT_LOSSES: Final = 3
+"""Every transaction repeats them, and the newest one is enough to make `tidelog doctor` fail."""
 _HEADER: Final = "inputs"
 _MANUAL: Final = "(docs/runbooks/data-was-lost.md#a-topic-has-lost-its-end)"
 
 
 class LostInput(msgspec.Struct, frozen=True):
-    """A loss of the newest records of `commands` or `links`. `at` is when an engine noticed the loss."""
+    """A loss of records that an engine has noticed, and when it did."""
 
     at: int
     what: str
@@ -38,7 +37,7 @@ class InputNotes(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         epochs: by topic, the newest leader epoch in which the input had all that was read.
-        losses: the recent ones.
+        losses: the newest ones.
     """
 
     epochs: dict[str, int] = {}
@@ -49,6 +48,10 @@ class InputNotes(msgspec.Struct, omit_defaults=True):
         """The notes of a record of `state`."""
         text = None if position is None else dict(position.headers).get(_HEADER)
         return msgspec.json.decode(text, type=cls) if text else cls()
+
+    def add_loss(self, loss: LostInput) -> None:
+        """Note a loss, and forget the oldest one if there are many."""
+        self.losses = [*self.losses, loss][-_KEPT_LOSSES:]
 
     def headers(self) -> tuple[tuple[str, bytes], ...]:
         """The headers of the position's record."""

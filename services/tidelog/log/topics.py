@@ -163,7 +163,11 @@ class TopicSetting(Enum):
     UNCLEAN_ELECTION = "unclean.leader.election.enable"
     REPLICATION = "replication factor"
     MIN_INSYNC = "min.insync.replicas"
+    FLUSH = "flush.messages"
 
+
+_KAFKA_NEVER = 2**63 - 1
+"""The default of `flush.messages`."""
 
 FIXED_SETTINGS = frozenset({TopicSetting.PARTITIONS, TopicSetting.CLEANUP})
 """With other values for these, Tidelog would lose or misplace records."""
@@ -219,6 +223,9 @@ def compare_topic(
         yield difference(TopicSetting.TOMBSTONES, _milliseconds(tombstones), _milliseconds(TOMBSTONE_SECONDS))
     if found.replicas is not None and found.replicas.allows_unclean_election:
         yield difference(TopicSetting.UNCLEAN_ELECTION, "true", "false")
+    if found.replicas is not None and found.replicas.factor == 1 and (found.replicas.flush_messages or 1) > 1:
+        flush = found.replicas.flush_messages
+        yield difference(TopicSetting.FLUSH, "unlimited" if flush == _KAFKA_NEVER else flush, 1)
     if found.replicas is not None and replication is not None:
         factor, min_insync = replication
         if found.replicas.factor < factor:

@@ -19,7 +19,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tidelog.admin.check.report import Application
+from tidelog.client.sentry import guard_sentry
 from tidelog.encryption import Encryption
+from tidelog.handler.log_records import guard_log_records
 from tidelog.metrics.probes import unready_guests
 from tidelog.metrics.serving import CONTENT_TYPE, latest
 from tidelog.monitor import pages  # noqa: F401  they add their routes
@@ -33,7 +35,7 @@ from tidelog.monitor.problems import problem_of
 from tidelog.monitor.rendering.live import Live
 from tidelog.monitor.rendering.page import ROUTES, error_response
 from tidelog.monitor.security.access import Access, AccessFile, MonitorError, Scope
-from tidelog.monitor.security.gate import API, Authorize, Gate, allows_anonymous, require
+from tidelog.monitor.security.gate import API, Authorize, Gate, require
 from tidelog.monitor.security.sessions import Sessions
 from tidelog.monitor.static import serve_static
 from tidelog.monitor.streams import Streams
@@ -55,7 +57,6 @@ def monitor_app(
     settings: Settings | None = None,
     *,
     authorize: Authorize | None = None,
-    is_local: bool = False,
     encryption: Encryption | None = None,
     application: Application | None = None,
 ) -> FastAPI:
@@ -76,8 +77,6 @@ def monitor_app(
             None if nobody is signed in. May be async. Without it, or if it returns None, users sign in with a
             token. For scripts with a token of your application, pass `channel="api"` too: then they need no
             CSRF token. It is called again every two seconds for each open stream.
-        is_local: whether only this machine can reach it. Then everybody may see jobs without signing in,
-            unless a setting or a header shows that there is a proxy.
         encryption: `app.encryption`. With it, the page of a job decrypts it for the scope `sensitive`,
             and the payloads of forms and of the API are encrypted.
         application: your `App`, for the deploy check. Its encryption is the default of `encryption`.
@@ -86,14 +85,11 @@ def monitor_app(
         SettingsError: a setting is wrong.
         MonitorError: the file with tokens is malformed, or a package is missing.
     """
+    guard_sentry(is_encrypted=encryption is not None)
+    guard_log_records()
     settings = settings or _default_settings(application)
     access_file = AccessFile(settings.monitor_access)
-    rules = access_file.rules()  # creates the file, or raises if it is malformed
-    if rules.tokens and allows_anonymous(settings, is_local=is_local):
-        _logger.warning(
-            "The monitor has tokens, but users of this machine see jobs without one. So do all visitors of a "
-            "proxy on this machine that adds no header. To end that, set TIDELOG_MONITOR_ANONYMOUS=off."
-        )
+    access_file.rules()  # creates the file, or raises if it is malformed
     connections = Connections(settings, encryption, application)
     feeds, sessions, streams = Feeds(connections), Sessions(connections), Streams()
 
@@ -142,7 +138,6 @@ def monitor_app(
         sessions=sessions,
         authorize=authorize,
         jwt_verifier=_jwt_verifier(settings),
-        is_local=is_local,
         error_response=error_response,
     )
     return app

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
@@ -31,14 +32,17 @@ class Served:
     """A monitor that listens.
 
     Attributes:
-        port: where it listens.
-        link: signs its user in once.
+        host, port: where a browser on this machine reaches it.
+        address: the same as a URL, with the prefix.
+        new_link: creates a link that signs its user in once, with all scopes.
         run: serves requests until the event is set.
         is_ready: the check behind its `/readyz`.
     """
 
+    host: str
     port: int
-    link: str
+    address: str
+    new_link: Callable[[], str]
     run: Callable[[asyncio.Event], Awaitable[None]]
     is_ready: Callable[[], Awaitable[bool]]
 
@@ -70,14 +74,13 @@ async def serve_monitor(
     """
     access_file = AccessFile(settings.monitor_access)
     rules = access_file.rules()
-    is_local = _is_local(host)
-    if not is_local and not rules.tokens and settings.monitor_user_header is None:
+    if not _is_local(host) and not rules.tokens and settings.monitor_user_header is None:
         raise MonitorError(
             f"Other machines can reach {host}:{port}, and nobody could sign in. Do one of these, and start "
             "again: create a token with `tidelog monitor token NAME`; set TIDELOG_MONITOR_USER_HEADER and "
             "TIDELOG_MONITOR_TRUSTED_PROXIES for a sign-in proxy; or listen on 127.0.0.1."
         )
-    app = monitor_app(settings, is_local=is_local, application=application)
+    app = monitor_app(settings, application=application)
     with _listen(host, port, any_port=any_port) as listener:
         config = uvicorn.Config(
             app,
@@ -112,8 +115,10 @@ async def serve_monitor(
         address = f"http://{shown}:{used_port}{settings.monitor_prefix}"
         async with app.router.lifespan_context(app):
             yield Served(
+                shown,
                 used_port,
-                sign_in_link(address, Signer(rules.secret), user),
+                address,
+                partial(sign_in_link, address, Signer(rules.secret), user),
                 run,
                 app.state.connections.respond,
             )

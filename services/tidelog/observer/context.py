@@ -90,12 +90,12 @@ class ObserverContext(Generic[StateT_co]):
         """The same in all deliveries of an event. No other event gets it, even after a restore."""
         event = self.transition
         digest = blake2b(f"{event.at} {event.TYPE} {event.record_key}".encode(), digest_size=8)
-        return f"{self.idempotency_key}-{digest.hexdigest()}"
+        return f"{self.partition}-{self.sequence}-{digest.hexdigest()}"
 
     @property
     def idempotency_key(self) -> str:
-        """`<partition>-<sequence>`. A restore gives these numbers to other events, so prefer `event_id`."""
-        return f"{self.partition}-{self.sequence}"
+        """The `event_id`. Pass it to other systems, so that they recognize a repeated delivery."""
+        return self.event_id
 
     @property
     def error(self) -> str | None:

@@ -17,6 +17,10 @@ class OffsetNotInLog(TidelogError):
     """The log does not have an observer's next event: retention deleted it, or this is another log."""
 
 
+class ForeignObserver(TidelogError):
+    """Another application has an observer with the same id."""
+
+
 class ObserverRunning(TidelogError):
     """The offsets of an observer cannot be changed or deleted while it runs."""
 

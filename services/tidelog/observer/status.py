@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
@@ -12,6 +13,7 @@ from tidelog.log.port import GroupDescription, Isolation, Log, LogError, TopicPa
 from tidelog.log.scan import scan
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
+from tidelog.observer.bookmarks import Bookmarks
 from tidelog.observer.dead_letters import MAX_LETTERS, open_letters
 from tidelog.observer.errors import ObserverRunning, UnknownObserver
 from tidelog.topics.groups import SINK, SOURCE, FollowedTopic, Halt, followed_topics, source_topic
@@ -59,7 +61,7 @@ class ObserverStatus:
         positions: one for each partition.
         dead_letters: how many letters were not redriven, up to `dead_letters.MAX_LETTERS`.
         last_error: the error of the newest of them.
-        note: why a source or a sink does not advance; see `Halt`.
+        note: why a source or a sink does not advance, or why an observer has lost its position; see `Halt`.
     """
 
     observer_id: str
@@ -108,6 +110,8 @@ async def consumer_group(log: Log, topics: Topics, observer_id: str) -> GroupDes
             return group
     if observer_id.startswith((SOURCE, SINK)) and observer_id in await followed_topics(log, topics):
         return _without_offsets(name)
+    if offsets := (await Bookmarks(log, topics).checked(observer_id)).next_offsets:
+        return _as_bookmarked(topics, observer_id, offsets)
     raise UnknownObserver(
         f"There is no observer {observer_id!r}: it has never run here, or it was deleted with `tidelog "
         "observers forget`. `tidelog observers` lists all."
@@ -117,6 +121,14 @@ async def consumer_group(log: Log, topics: Topics, observer_id: str) -> GroupDes
 def _without_offsets(name: str) -> GroupDescription:
     """An empty consumer group. Kafka has no group for a source whose topic is missing."""
     return GroupDescription(name, is_stable=True, members=(), committed={})
+
+
+def _as_bookmarked(topics: Topics, observer_id: str, offsets: Mapping[int, int]) -> GroupDescription:
+    """Stands for the group of an observer that has yet to run, or whose offsets Kafka has deleted."""
+    committed = {TopicPartition(topics.transitions, number): offset for number, offset in offsets.items()}
+    return GroupDescription(
+        topics.observer_group(observer_id), is_stable=True, members=(), committed=committed
+    )
 
 
 async def stopped_group(log: Log, topics: Topics, observer_id: str) -> GroupDescription:
@@ -137,7 +149,7 @@ async def stopped_group(log: Log, topics: Topics, observer_id: str) -> GroupDesc
 
 
 async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
-    """The status of all observers that have run on this log, sorted by id.
+    """The status of all observers that have a position on this log, sorted by id.
 
     Raises:
         LogUnavailable: the log does not respond.
@@ -150,6 +162,10 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
     newest_letters = MAX_LETTERS if any(name.startswith((SOURCE, SINK)) for name in groups) else _FEW_LETTERS
     followed = await followed_topics(log, topics, newest_letters) if log.is_shared else {}
     groups = {name: _without_offsets(name) for name in followed} | groups
+    bookmarks = Bookmarks(log, topics, newest=MAX_LETTERS)
+    for name in await bookmarks.observer_ids():
+        if name not in groups or not (groups[name].committed or groups[name].members):
+            groups[name] = _as_bookmarked(topics, name, (await bookmarks.checked(name)).next_offsets)
     if not groups:
         return []
     observers = [name for name in groups if not name.startswith((SOURCE, SINK))]
@@ -173,7 +189,8 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
             return ObserverStatus(observer_id, len(group.members), positions, 0, note, note)
         own = letters[observer_id]
         last_error = own[-1][1].error if own else None
-        return ObserverStatus(observer_id, len(group.members), positions, len(own), last_error)
+        note = next(filter(Halt.EXPIRED.cause_in, group.notes.values()), None)
+        return ObserverStatus(observer_id, len(group.members), positions, len(own), last_error, note)
 
     return await gather(status(*each) for each in sorted(groups.items()))
 

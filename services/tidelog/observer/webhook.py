@@ -77,9 +77,9 @@ def webhook(
     """A handler that posts each transition as JSON.
 
     The body is `{"id", "event_id", "observer", "transition", "job"}`; `job` is the JobRecord, or null unless
-    `with_job`. Recognize a repeat by `event_id`. `id` and the header `Tidelog-Id` are the idempotency key,
-    which a restore uses again. `Tidelog-Timestamp` is the time of the try in seconds. `Tidelog-Signature` is
-    `v1=` and the hex HMAC-SHA256 over `<id>.<timestamp>.<body>`.
+    `with_job`. `id`, `event_id` and the header `Tidelog-Id` all have the event's id, by which the receiver
+    recognizes a repeat. `Tidelog-Timestamp` is the time of the try in seconds. `Tidelog-Signature` is `v1=`
+    and the hex HMAC-SHA256 over `<id>.<timestamp>.<body>`.
 
     After any response but 2xx the try has failed, and the observer's retry policy applies. That includes 4xx,
     so that a misconfigured receiver loses nothing, and redirects, which are not followed. A `Retry-After` of
@@ -140,10 +140,10 @@ class _Webhook:
             **dict(self.headers),
             "Content-Type": "application/json",
             "User-Agent": "tidelog-webhook",
-            ID_HEADER: ctx.idempotency_key,
+            ID_HEADER: ctx.event_id,
             EVENT_HEADER: ctx.transition.TYPE,
             TIMESTAMP_HEADER: timestamp,
-            SIGNATURE_HEADER: sign(self.key, ctx.idempotency_key, timestamp, body),
+            SIGNATURE_HEADER: sign(self.key, ctx.event_id, timestamp, body),
         }
         # A client is bound to its event loop, and a handler that blocks the loop gets it replaced.
         async with httpx.AsyncClient(
@@ -166,7 +166,7 @@ def verify(
     tolerance_seconds: float | timedelta = DEFAULT_TOLERANCE_SECONDS,
     now: float | None = None,
 ) -> str:
-    """Check a webhook's request in the receiver. Returns its id. Recognize a repeat by the body's `event_id`.
+    """Check a webhook's request in the receiver. Returns the event's id, by which you recognize a repeat.
 
     Args:
         secret: the secret that is shared with the sender.
@@ -259,7 +259,7 @@ async def _excerpt(response: httpx.Response) -> str:
 def _body(ctx: ObserverContext, job: dict[str, object] | None) -> bytes:
     # Send the envelopes that this process cannot decrypt, since the receiver may have their key.
     transition = to_wire(unguarded(ctx.transition, passes_on=True))
-    ids = {"id": ctx.idempotency_key, "event_id": ctx.event_id}
+    ids = {"id": ctx.event_id, "event_id": ctx.event_id}
     whole = {**ids, "observer": ctx.observer_id, "transition": transition, "job": job}
     body = encode(whole)
     for names in _LARGE_FIELDS:

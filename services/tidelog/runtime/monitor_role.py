@@ -7,17 +7,19 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from tidelog.runtime.reporting import WITHOUT_BARS, Reporter
 from tidelog.runtime.roles import Role, beside, on_own_loop
 from tidelog.runtime.usage import current_user, missing_package
 from tidelog.util.clock import unless_stopped
-from tidelog.util.shell import suggest
+from tidelog.util.shell import suggest_words
 
 if TYPE_CHECKING:
     from tidelog.admin.check.report import Application
     from tidelog.app import App
+    from tidelog.monitor.serving import Served
     from tidelog.settings import Settings
 
 DEFAULT_HOST: Final = "127.0.0.1"
@@ -52,14 +54,35 @@ async def open_monitor(
         application=application,
         owns_logging=owns_logging,
     ) as served:
-        reporter.say(f"Dashboard: {served.link} (signs you in once, within 10 minutes)")
+        command = _link_command(settings, served)
+        if reporter.is_terminal():
+            reporter.say(f"Dashboard: {served.new_link()} (signs you in once, within 10 minutes)")
+        else:  # whoever reads a log must not get all scopes
+            reporter.say(f"Dashboard: {served.address} (to sign in, run {command})")
         if any_port and served.port != port:
             reporter.say(
-                f"Port {port} is taken, so the dashboard uses {served.port}. For another link: "
-                f"{suggest('monitor link', port=served.port)}."
+                f"Port {port} is taken, so the dashboard uses {served.port}. For a link, run {command}."
             )
         async with probed("monitor", served.is_ready) if is_probed else nullcontext():
             yield served.run
+
+
+def _link_command(settings: Settings, served: Served) -> str:
+    """The command that prints a link to this monitor, even if its settings are only in the application."""
+    words = ["tidelog", "monitor", "link"]
+    if served.host != DEFAULT_HOST:
+        words += ["--host", served.host]
+    if served.port != DEFAULT_PORT:
+        words += ["--port", str(served.port)]
+    variables = [f"TIDELOG_MONITOR_PREFIX={settings.monitor_prefix}"] if settings.monitor_prefix else []
+    access_file, place = Path(settings.monitor_access), ""
+    if access_file.parts[-2:] == (".tidelog", "monitor.toml"):
+        place = f" in {access_file.parents[1]}"
+    else:
+        variables.append(f"TIDELOG_MONITOR_ACCESS={access_file}")
+    if variables:
+        words = ["env", *variables, *words]
+    return suggest_words(*words) + place
 
 
 @asynccontextmanager

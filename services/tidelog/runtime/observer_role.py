@@ -18,6 +18,8 @@ from tidelog.app import App
 from tidelog.client.sending.encoding import open_codec
 from tidelog.log.port import Log
 from tidelog.metrics.probes import log_responds, probed
+from tidelog.observer.bookmarks import Bookmarks
+from tidelog.observer.dead_letters import MAX_LETTERS
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.roles.observer.handlers import SharedLoop
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
@@ -91,16 +93,17 @@ async def open_observers(app: App, observers: SelectedObservers) -> AsyncIterato
 
 
 class _Connections:
-    """The log and the codec of all observers. They are open while any observer is."""
+    """The log, the codec and the bookmarks of all observers. They are open while any observer is."""
 
     def __init__(self, app: App) -> None:
         self.settings, self._encryption = app.settings, app.encryption
+        self.application = app.name
         self._opening = asyncio.Lock()
         self._stack = AsyncExitStack()
         self._users = 0
 
     @asynccontextmanager
-    async def use(self) -> AsyncIterator[tuple[Log, ValueCodec]]:
+    async def use(self) -> AsyncIterator[tuple[Log, ValueCodec, Bookmarks]]:
         async with self._opening:
             if not self._users:
                 async with AsyncExitStack() as stack:
@@ -109,6 +112,7 @@ class _Connections:
                     self._open = (
                         log,
                         await stack.enter_async_context(open_codec(self._encryption, self.settings)),
+                        Bookmarks(log, self.settings.topics, newest=MAX_LETTERS),  # owners write theirs daily
                     )
                     self._stack = stack.pop_all()
             self._users += 1
@@ -130,8 +134,9 @@ async def _open_observer(
     metrics_enabled: bool,
 ) -> AsyncIterator[Role]:
     settings = connections.settings
-    async with connections.use() as (log, codec):
+    async with connections.use() as (log, codec, bookmarks):
         await require_topics(log, settings)
+        await bookmarks.own(definition.observer_id, connections.application)
         starts = await start_offsets(log, settings.topics.transitions, definition.start)
         logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)
 
@@ -141,7 +146,14 @@ async def _open_observer(
         def make() -> Observer:
             nonlocal observer
             observer = Observer(
-                log, settings.topics, definition, settings=chosen, starts=starts, codec=codec, shared=shared
+                log,
+                settings.topics,
+                definition,
+                settings=chosen,
+                starts=starts,
+                codec=codec,
+                shared=shared,
+                application=connections.application,
             )
             return observer
 

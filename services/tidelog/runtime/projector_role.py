@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 from tidelog.client.sending.encoding import open_codec
+from tidelog.inspection.belonging import check_tables
 from tidelog.metrics.probes import Probe, log_responds, probed
 from tidelog.roles.projector.projector import Projector
 from tidelog.roles.projector.relay import Relay
@@ -36,8 +37,9 @@ async def open_projector(
     async with open_log(settings) as log:
         log.replace_dead_members_at_once()
         require_server(settings.postgres)  # only `up` and `init` create one
+        await require_topics(log, settings)
+        await check_tables(log, settings)
         async with open_projection(settings, create=True) as projection, open_codec(None, settings) as codec:
-            await require_topics(log, settings)
             logger.info("Projector started. Log: %s. Postgres: %s.", log.address, projection.address)
             relays = [
                 Relay(log, settings.topics, address, create=address == settings.postgres)

@@ -20,10 +20,17 @@ ShowProgress = Callable[[str, int, int | None], None]
 
 
 class Reporter(NamedTuple):
-    """`say` prints a message. `progress` takes a unit, and shows a bar during its block."""
+    """Where messages for a person go.
+
+    Attributes:
+        say: prints a message.
+        progress: takes a unit, and shows a bar during its block.
+        is_terminal: whether `say` prints to a terminal and into no log, so that it may show a credential.
+    """
 
     say: Callable[[str], None]
     progress: Callable[[str], AbstractContextManager[ShowProgress]]
+    is_terminal: Callable[[], bool] = lambda: sys.stderr is not None and sys.stderr.isatty()
 
 
 WITHOUT_BARS: Final = Reporter(
@@ -44,6 +51,8 @@ async def rebuild_and_report(
             bar(f"Rebuilding: {now.jobs} jobs, {now.transitions} events", now.done, now.partitions)
 
         done = await rebuild(log, settings.topics, projection, progress=show, is_restored=is_restored)
+    if done.lost:
+        reporter.say(f"tidelog: Jobs that the log lacks, saved for `tidelog enqueue-lost`: {done.lost}")
     if counts := ", ".join(f"{action} {count}" for action, count in done.lost_changes.items()):
         reporter.say(
             f"Changes that the log lacks, saved in tidelog.lost_changes: {counts}. Before you start workers,"

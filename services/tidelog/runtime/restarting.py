@@ -22,7 +22,7 @@ from tidelog.util.clock import Reminder, gather, unless_stopped
 from tidelog.util.restarts import keep_running
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
-from tidelog_postgres.errors import ProjectionUnavailable
+from tidelog_postgres.errors import ProjectionUnavailable, is_full
 
 _logger: Final = logging.getLogger("tidelog")
 
@@ -59,14 +59,17 @@ async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
 async def wait_for_services(
     run: Callable[[], Awaitable[None]], stop: asyncio.Event, *errors: type[TidelogError]
 ) -> None:
-    """Repeat `run` while it raises one of these errors, and log what is missing."""
+    """Repeat `run` while it raises one of these errors or Postgres is full, and log what is missing."""
     logged, logged_at = "", 0.0
 
     def report(error: Exception, _: float) -> None:
         nonlocal logged, logged_at
-        if not isinstance(error, errors):
+        if is_full(error):
+            missing = "a connection"
+        elif isinstance(error, errors):
+            missing = next(_WAIT_FOR[kind] for kind in type(error).__mro__ if kind in _WAIT_FOR)
+        else:
             raise error
-        missing = next(_WAIT_FOR[kind] for kind in type(error).__mro__ if kind in _WAIT_FOR)
         if missing != logged or time.monotonic() - logged_at >= _REPEAT_SECONDS:
             logged, logged_at = missing, time.monotonic()
             logging.getLogger("tidelog.cli").warning("Waiting for %s. %s", missing, error)
@@ -101,7 +104,8 @@ async def restarting(
 
     With `must_start`, the block begins when all are open, and an error before that is raised. With
     `may_wait`, a role that meets an outage or a full disk counts as open, and starts when that has passed.
-    An exception in the block stops them without a grace time.
+    One that finds no free connection in Postgres always does. An exception in the block stops the roles
+    without a grace time.
     """
     restarter = _Restarter(roles, watch, must_start=must_start, may_wait=may_wait)
     async with meanwhile(restarter.keep_all()) as ended:
@@ -168,7 +172,7 @@ class _Restarter:
         self, name: str, reminder: Reminder, error: Exception, seconds: float
     ) -> float | None:
         """Raise the error of a start or a stop. Record and log any other, for `keep_running`."""
-        if self._may_wait and (is_outage(error) or _is_disk_full(error)):
+        if is_full(error) or (self._may_wait and (is_outage(error) or _is_disk_full(error))):
             self._count_as_open(name)
         failed_to_stop = self.stop.is_set() and name not in self._watch.failures
         if name in self.unopened or failed_to_stop:

@@ -61,7 +61,6 @@ async def kill_if_stuck(
     stuck = await _wait_until_stuck(worker, lease_seconds)
     if stuck is None:
         return None
-    # Sentry sends the local variables of all callers with a log line, so none may hold an unredacted stack.
     tracebacks = _redacted_tracebacks(stuck, await _kill_with_dump(worker), redact)
     outcomes: list[Outcome] = []
     for attempt in stuck.attempts:

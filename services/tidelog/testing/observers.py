@@ -113,7 +113,7 @@ class VirtualObservers:
         if definition.shared_loop:
             context.state = self._state
         attempt = self._executor.begin(
-            f"observer {definition.observer_id!r} for event {context.idempotency_key}"
+            f"observer {definition.observer_id!r} for event {context.partition}-{context.sequence}"
         )
         self._timers.add(
             self._timers.after(definition.timeout),

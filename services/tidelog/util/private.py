@@ -40,10 +40,11 @@ def make_private(path: Path, *, may_hold_postgres: bool = False) -> None:
     """Remove all permissions of other accounts. Leaves links, other owners' files and read-only disks alone.
 
     Under root, the embedded Postgres has another account, which must pass through the folders above its own.
+    So the right to pass stays as it is.
     """
     with suppress(OSError):
         status = path.lstat()
         mode = stat.S_IMODE(status.st_mode)
-        wanted = mode & ~0o077 | (0o011 if may_hold_postgres and os.geteuid() == 0 else 0)
+        wanted = mode & ~(0o066 if may_hold_postgres and os.geteuid() == 0 else 0o077)
         if wanted != mode and status.st_uid == os.geteuid() and not stat.S_ISLNK(status.st_mode):
             path.chmod(wanted)

@@ -17,6 +17,7 @@ Redact: TypeAlias = Callable[[str], str]
 
 _logger: Final = logging.getLogger("tidelog.redaction")
 
+_PACKAGES: Final = frozenset({"tidelog", "tidelog_events", "tidelog_postgres", "tidelog_projections"})
 _MASK: Final = "***"
 _NAMES: Final = (
     "password",
@@ -178,3 +179,8 @@ def redacted(redact: Redact, text: str, fallback: str) -> str:
         return apply(redact, text)
     except RedactionFailed:
         return fallback
+
+
+def is_ours(name: object) -> bool:
+    """Whether the name of a module or a logger is one of Tidelog's."""
+    return isinstance(name, str) and name.partition(".")[0] in _PACKAGES

@@ -61,6 +61,7 @@ def topic(**replicas: Any) -> TopicDescription:
     ("replicas", "health", "words"),
     [
         ({}, Health.OK, "all 1 topic have the right settings"),
+        ({"flush_messages": 1_000}, Health.OK, "the right settings"),
         ({"factor": 2}, Health.WARNING, "replication factor is 2, not 3"),
         ({"min_insync": 1}, Health.WARNING, "min.insync.replicas is 1, not 2"),
         ({"leaderless": (0, 1)}, Health.ERROR, "partitions 0-1 cannot be read or written"),

@@ -306,6 +306,8 @@ async def waiting_for_a_frozen_run(scene: Scene, phase: str) -> None:
 async def against(scene: Scene, target: tuple[str, str | None]) -> None:
     (kind, refusal), kafka, topics = target, scene.kafka, scene.topics
     await scene.prepare(elsewhere=scene.command == "rebuild")
+    if scene.command == "init":  # a used log without its tables is refused
+        await (await Projection.connect(scene.dsn, migrate=True)).close()
     specs = topics.specs(2, 1)
     await kafka.create_topics([spec for spec in specs if "live" in kind or spec.name != topics.replies])
     if "live" in kind:
@@ -366,7 +368,7 @@ async def beside_a_projector(scene: Scene, _: None) -> None:
         projector = Projector(scene.kafka, scene.original, tables)
         async with at_work(projector):
             await until(lambda: projector.complete_until is not None)
-            await scene.refuse(None, "For a rehearsal, set TIDELOG_POSTGRES to another database")
+            await scene.refuse(None, "set TIDELOG_POSTGRES to another database")
     await scene.succeed()
     await scene.work()
 

@@ -84,7 +84,7 @@ async def tick() -> None:
 
 @app.observer("ledger", states=["Succeeded"], start="beginning")
 async def ledger(ctx: ObserverContext) -> None:
-    note("ledger", ctx.event_id, ctx.transition.job_id)
+    note("ledger", ctx.idempotency_key, ctx.transition.job_id)
 
 
 app.schedule("ticks/each-second", every(seconds=1), tick.job())
@@ -279,11 +279,13 @@ def work_until_the_loss(shop: Shop) -> None:
 
 
 def restart_on_empty_topics(shop: Shop) -> Process:
-    """Everything warns, but the engine accepts the order 9. Returns the engine."""
-    warning = shop.run("init").stderr
-    assert "unfinished jobs of another log" in warning
+    """Another tool creates the topics, and the engine accepts the order 9. Returns the engine."""
+    shop.on_kafka(lambda log, *_: log.create_topics(shop.topics.specs(2, 1)))
+    assert "has nothing in" in shop.run("init", exit_code=1).stderr
     engine, projector = shop.start("engine"), shop.start("projector")
     shop.order(9, 10)
+    warning = shop.run("init").stderr
+    assert "unfinished jobs of another log" in warning
     assert projector.end() == 1
     for advice in (
         warning,
@@ -301,14 +303,12 @@ def test_every_job_is_finished_or_named_and_no_work_has_two_ids(shop: Shop) -> N
     known = shop.jobs()
     engine = restart_on_empty_topics(shop)
 
-    (rebuild,) = commands_of("If Tidelog has started on empty topics")
-    assert "saved for `tidelog enqueue-lost`" in shop.follow(rebuild)
+    assert "saved for `tidelog enqueue-lost`" in shop.run("rebuild").output
     engine.stop()
     shop.delete_topics()
     export, restore, seek, enqueue_lost, repeat_lost, list_changes, doctor = commands_of("Restore")
     shop.follow(export)
     report = shop.follow(restore)
-    assert re.search(r"idempotency_key.* 0-\d+, 1-\d+", report)
     earliest = datetime.fromisoformat(min(re.findall(r"\d{4}-\d\d-\d\dT\S+Z", report)))
     shop.follow(seek, **{seek.split()[-1]: (earliest - timedelta(minutes=2)).isoformat()})
     assert re.search(
@@ -358,9 +358,8 @@ def test_every_job_is_finished_or_named_and_no_work_has_two_ids(shop: Shop) -> N
 @pytest.mark.long
 def test_without_a_mirror_the_unfinished_jobs_come_from_the_tables(shop: Shop) -> None:
     work_until_the_loss(shop)
-    shop.run("init")
-    assert "never had one" in shop.run("rebuild", exit_code=1).output
-    shop.run("rebuild", "--force")
+    assert "tidelog init --anew" in shop.run("init", exit_code=1).stderr
+    shop.run("init", "--anew")
     running = shop.up()
     named = re.findall(r"(\w+)/\S+ stays", shop.run("enqueue-lost", "--all", exit_code=1).output)
     # The schedule and the source may have been quicker to create their jobs again, with the same ids.

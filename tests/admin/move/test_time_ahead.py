@@ -60,8 +60,8 @@ def test_a_new_log_has_the_right_time_and_the_unfinished_jobs(tmp_path, postgres
     assert "deadlines come early" in site.run("doctor", "--only", "clock").output
 
     asyncio.run(delete_log(address, topics))
-    assert "another log" in site.run("init").output
-    assert site.run("rebuild", "--force").exit_code == 0
+    assert "has had jobs" in site.run("init").output
+    assert site.run("init", "--anew").exit_code == 0
     with site.start("up", "shop:app", "--no-monitor") as running:
         running.expect("Tidelog is up")
         site.enqueue("greet", "greetings/delayed", {"name": "Bo"}, "--delay", "20m")

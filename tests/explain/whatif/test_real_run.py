@@ -58,9 +58,7 @@ def mail(own_postgres):
     the limit. Load on the machine makes the recorded run times longer, which the simulation then uses.
     """
     with own_postgres() as folder:
-        installation = Installation.at(folder).having(
-            monitor_access=f"{folder}/monitor.toml", monitor_anonymous="off"
-        )
+        installation = Installation.at(folder).having(monitor_access=f"{folder}/monitor.toml")
         (folder / "mailer.py").write_text(APP, encoding="utf-8")
         with installation.start("up", "mailer:app", "--concurrency", "6", "--port", "0") as up:
             site = Site(installation, up.expect("Dashboard: ").split()[1].partition("/sign-in")[0])

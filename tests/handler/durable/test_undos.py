@@ -14,6 +14,7 @@ from tidelog import (
     CancelJob,
     GiveUp,
     InvalidCommand,
+    JobContext,
     NotCancellable,
     NotPurgeable,
     NotRequeueable,
@@ -486,14 +487,29 @@ async def test_a_requeue_may_drop_steps_but_no_undo(a):
     await a.expect(job_id, "Scheduled", BOOKED)
 
 
-async def test_a_dead_letter_does_not_undo_while_another_job_has_its_key(a):
+async def test_a_dead_letter_undoes_before_a_waiting_job_with_its_key_starts(a):
     job_id = await a.dead_letter(unique_key="k")
-    await a.h.enqueue(a.act.job("new"), queue="default", unique_key="k")
-    with pytest.raises(NotCancellable, match="another job has its unique key"):
-        await a.h.cancel(job_id)
-    await a.h.advance(10)
+    newer = await a.h.enqueue(a.act.job("new"), queue="default", unique_key="k", delay=1)
+    with pytest.raises(NotRequeueable):
+        await a.h.requeue(job_id)
     await a.h.cancel(job_id)
-    await a.expect(job_id, effects=["+flight", "new", *UNDONE[2:]])
+    await a.expect(job_id, effects=["+flight", *UNDONE[2:], "new"])
+    assert (await a.h.get(newer)).state == "Succeeded"
+
+
+async def test_a_newer_job_that_is_retried_is_not_replaced_by_the_undos_of_an_older_one(a):
+    @a.app.job("flaky", retry=Retry(2, delays=[0]))
+    async def flaky(ctx: JobContext) -> None:
+        await asyncio.sleep(2)
+        assert ctx.attempt > 1
+
+    async with Harness(a.app) as a.h:
+        job_id = await a.dead_letter(unique_key="k")
+        newer = await a.h.enqueue(flaky.job(), unique_key="k")
+        await a.h.advance(1)
+        await a.h.cancel(job_id)
+        await a.expect(job_id, effects=["+flight", *UNDONE[2:]])
+        assert (await a.h.get(newer)).state == "Succeeded"
 
 
 async def test_a_skipped_dead_letter_undoes_at_the_end_of_its_line(a):

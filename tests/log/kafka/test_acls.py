@@ -135,7 +135,7 @@ def test_no_command_is_left_out() -> None:
 def test_the_script_names_the_roles(arguments: list[str]) -> None:
     done = subprocess.run([kafka_acls.SCRIPT, *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert "client|engine|projector" in done.stderr
+    assert "client|worker|engine|projector" in done.stderr
 
 
 @pytest.fixture(scope="module")
@@ -200,7 +200,9 @@ async def enqueue_in_sql(dsn: str) -> str:
 @pytest.mark.timeout(900)
 def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path) -> None:
     (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
-    site = Installation(tmp_path).having(postgres=postgres_dsn, prefix=PREFIX, partitions="2")
+    site = Installation(tmp_path).having(
+        postgres=postgres_dsn, prefix=PREFIX, partitions="2", monitor_access=f"{tmp_path}/monitor.toml"
+    )
     roles = {role: site.having(**granted.login(role)) for role in kafka_acls.ROLES}
     operator, before = roles["operator"], granted.denials()
 
@@ -221,13 +223,15 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
     succeed(roles["admin"].having(log_retention="60d"), "init")
 
     (port,) = free_ports(1)
+    token = operator.run("monitor", "token", "reader", "--scopes", "all").stdout.strip()
+    headers = {"Authorization": f"Bearer {token}"}
     with ExitStack() as stack:
         engine, projector, worker, observer, monitor = (
             stack.enter_context(roles[role].start(*arguments))
             for role, *arguments in (
                 ("engine", "engine"),
                 ("projector", "projector"),
-                ("client", "worker", "shop:app"),
+                ("worker", "worker", "shop:app"),
                 ("observer", "observe", "shop:app"),
                 ("operator", "monitor", "--port", str(port)),
             )
@@ -253,9 +257,8 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
             "problems",
             "partitions",
         ):
-            with urllib.request.urlopen(
-                f"http://127.0.0.1:{port}/api/v1/{path}", timeout=SECONDS
-            ) as response:
+            request = urllib.request.Request(f"http://127.0.0.1:{port}/api/v1/{path}", headers=headers)
+            with urllib.request.urlopen(request, timeout=SECONDS) as response:  # noqa: S310
                 assert response.status == 200
         for arguments in (("check", "shop:app"), ("mcp",)):
             with operator.start(*arguments) as process:

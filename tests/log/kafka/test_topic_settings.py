@@ -12,9 +12,11 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import KafkaTimeoutError
 from aiokafka.protocol.admin import DescribeConfigsRequest
+from tests.providers.waiting import until
 
 from tidelog.admin.doctor.findings import Health
 from tidelog.admin.doctor.topics import judge_topics
+from tidelog.log.address import open_log
 from tidelog.log.kafka import admin
 from tidelog.log.kafka.patches.client import BrokerClient
 from tidelog.log.port import Cleanup, Log, LogError, LogUnavailable, TopicSpec
@@ -22,6 +24,7 @@ from tidelog.log.topics import Topics
 
 _SET_ON_THE_TOPIC = 1
 _COMMON = {
+    "flush.messages": "1",
     "min.insync.replicas": "1",
     "max.message.bytes": "1048588",
     "unclean.leader.election.enable": "false",
@@ -63,7 +66,7 @@ async def test_only_the_settings_that_a_cluster_refuses_are_left_out(
     monkeypatch.setattr(admin, "topic_configs", lambda *given: usual(*given) | refused)
     spec = TopicSpec(topics.state, 1, Cleanup.COMPACT)
     assert await log.create_topics([spec]) == [topics.state]
-    assert (await own_settings(kafka_admin, topics.state)).keys() == usual(spec, 1).keys() - refused.keys()
+    assert (await own_settings(kafka_admin, topics.state)).keys() == usual(spec, 1, 1).keys() - refused.keys()
     assert "refuses the topic settings min.insync.replicas, segment.bytes," in caplog.text
 
     refused["retention.ms"] = "-2"  # the cluster's own retention would delete the history
@@ -84,7 +87,7 @@ async def test_doctor_gives_the_remedy_for_unsafe_settings_of_existing_topics(
         [NewTopic(s.name, 1, 1, topic_configs=unsafe | {"cleanup.policy": s.cleanup.value}) for s in specs]
     )
     await log.create_topics(specs)  # waits for their leaders
-    size, tombstones, election = judge_topics(
+    size, tombstones, election, flush = judge_topics(
         specs, await log.describe_topics([s.name for s in specs]), (1, 1)
     )
     assert size.message == f"{topics.transitions}: retention.bytes is 1000, not -1"
@@ -93,6 +96,36 @@ async def test_doctor_gives_the_remedy_for_unsafe_settings_of_existing_topics(
     assert "--add-config retention.bytes=-1`" in size.advice
     assert "--add-config delete.retention.ms=86400000`" in tombstones.advice
     assert "--add-config unclean.leader.election.enable=false`" in election.advice
+    assert (flush.health, flush.message.count("flush.messages is unlimited, not 1")) == (Health.WARNING, 2)
+    assert "--add-config flush.messages=1`" in flush.advice
+
+
+def test_topics_with_several_replicas_leave_the_flush_to_the_broker() -> None:
+    for spec in Topics().specs():
+        assert "flush.messages" not in admin.topic_configs(spec, 2, 1)
+
+
+@pytest.mark.slow
+async def test_doctor_accepts_a_topic_whose_broker_flushes(own_kafka, topics: Topics) -> None:
+    spec = TopicSpec(topics.transitions, 1)
+    kafka_admin = AIOKafkaAdminClient(bootstrap_servers=own_kafka.address)
+    await kafka_admin.start()
+    try:
+        await kafka_admin.create_topics([NewTopic(spec.name, 1, 1)])
+        async with await open_log(f"kafka://{own_kafka.address}") as log:
+            await log.create_topics([spec])  # waits for its leader
+
+            async def is_accepted() -> bool:
+                (finding,) = judge_topics([spec], await log.describe_topics([spec.name]), None)
+                return finding.health is Health.OK
+
+            assert not await is_accepted()
+            flush = {"log.flush.interval.messages": "1"}
+            await kafka_admin.alter_configs([ConfigResource(ConfigResourceType.BROKER, "1", flush)])
+            await until(is_accepted)
+            await kafka_admin.alter_configs([ConfigResource(ConfigResourceType.BROKER, "1", {})])
+    finally:
+        await kafka_admin.close()
 
 
 async def test_a_broker_may_lack_topic_settings(
@@ -151,7 +184,7 @@ async def test_a_topic_that_is_deleted_while_it_is_described_is_left_out(
 def test_the_manual_lists_the_topics_that_init_creates() -> None:
     page = (Path(__file__).parents[3] / "docs/managed-kafka.md").read_text(encoding="utf-8")
     for spec in Topics().specs():
-        configs = admin.topic_configs(spec, 2)
+        configs = admin.topic_configs(spec, 3, 2)
         cells = (
             f"`{spec.name}` | {spec.partitions} | `{spec.cleanup.value}` | {configs.get('retention.ms', '')}"
         )

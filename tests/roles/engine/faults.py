@@ -60,11 +60,12 @@ OnAppend = Callable[[Sequence[NewRecord]], Fault | Held | None]
 
 
 def once(fault: Fault | Held, topic: str) -> OnAppend:
-    """The fault for the first append that writes to the topic."""
+    """The fault for the first append that writes anything but a bookmark to the topic."""
     left = [fault]
 
     def on_append(records: Sequence[NewRecord]) -> Fault | Held | None:
-        return left.pop() if left and any(record.topic == topic for record in records) else None
+        is_hit = any(each.topic == topic and ("kind", b"bookmark") not in each.headers for each in records)
+        return left.pop() if left and is_hit else None
 
     return on_append
 

@@ -35,6 +35,7 @@ from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog.log.port import Isolation, LogUnavailable, NewRecord, Reader, TopicPartition
+from tidelog.log.postgres.log import PostgresLog
 from tidelog.roles.engine import EngineSettings
 from tidelog.roles.engine.takeover import take_over
 from tidelog_events.identity import Partition, partition_of
@@ -436,7 +437,7 @@ async def test_a_partition_is_served_after_all_its_input_has_expired(
 
 
 @on_every_log
-async def test_commands_that_expired_before_they_were_read_are_reported(
+async def test_commands_that_expired_before_they_were_read_are_kept_or_reported(
     house: House, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with house.running():
@@ -445,6 +446,9 @@ async def test_commands_that_expired_before_they_were_read_are_reported(
     await cluster.expire(house.topics.commands)
     async with house.running():
         assert (await house.ask(enqueue("q/b", command_id="2")))["result"] == "Ok"
+    if isinstance(house.log, PostgresLog):  # its retention waits for the engine
+        assert await house.steps() == [f"enqueued q/{key}" for key in "a01234b"]
+        return
     assert await house.steps() == ["enqueued q/a", "enqueued q/b"]
     (error,) = [
         record.message

@@ -26,7 +26,7 @@ async def main(address: str, prefix: str, journal: Path, block_at: int | None) -
     @app.observer("watch", start="beginning")
     def note(context: ObserverContext) -> None:
         with journal.open("a", encoding="utf-8") as file:
-            file.write(f"{context.idempotency_key}\n")
+            file.write(f"{context.partition}-{context.sequence}\n")
         if context.sequence == block_at:
             threading.Event().wait()
 

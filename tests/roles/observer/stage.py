@@ -68,6 +68,11 @@ class Events:
         await append(self._log, *(NewRecord(*self._source, b"q/0", value) for value in values))
 
 
+def position_of(context: ObserverContext) -> str:
+    """`<partition>-<sequence>`, as logs name an event."""
+    return f"{context.partition}-{context.sequence}"
+
+
 @dataclass
 class Seen:
     """The deliveries to a handler, in order."""
@@ -79,10 +84,8 @@ class Seen:
         return len(self.contexts)
 
     def keys(self, partition: int | None = None) -> list[str]:
-        """The idempotency keys of the deliveries."""
-        return [
-            context.idempotency_key for context in self.contexts if partition in (None, context.partition)
-        ]
+        """The positions of the delivered events."""
+        return [position_of(context) for context in self.contexts if partition in (None, context.partition)]
 
     def has(self, key: str) -> bool:
         """Whether the event with that key was delivered."""
@@ -92,7 +95,7 @@ class Seen:
         async def handle(context: ObserverContext) -> None:
             self.contexts.append(context)
             if failing(context):
-                raise ValueError(f"not {context.idempotency_key}")
+                raise ValueError(f"not {position_of(context)}")
 
         return handle
 
@@ -162,7 +165,9 @@ class Stage:
         return [letter for _, letter in found[observer_id]]
 
     async def dead_letter_records(self) -> Sequence[Record]:
-        return await read_to_end(self.log, self.topics.observer_dead_letters)
+        """The records of that topic, except for bookmarks."""
+        records = await read_to_end(self.log, self.topics.observer_dead_letters)
+        return [record for record in records if ("kind", b"bookmark") not in record.headers]
 
     async def committed(self) -> dict[int, int]:
         """The offsets of the observer's group, by partition."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, once
-from tests.roles.observer.stage import HASTY, NEVER, PARTITIONS, START, Seen, Stage
+from tests.roles.observer.stage import HASTY, NEVER, PARTITIONS, START, Seen, Stage, position_of
 
 from tidelog.app import App
 from tidelog.handler.definitions import Retry
@@ -60,7 +60,7 @@ async def test_a_failure_is_retried_and_only_its_partition_waits(stage: Stage) -
         await events.enqueued(3)
     seen = Seen()
     handler = seen.handler(
-        failing=lambda context: context.idempotency_key == "0-1" and not seen.release.is_set()
+        failing=lambda context: position_of(context) == "0-1" and not seen.release.is_set()
     )
     async with stage.observing(handler, retry=Retry(max_attempts=1_000, delays=[0])):
         await until(lambda: len(seen.keys(1)) == 3 and seen.keys(0).count("0-1") >= 3)
@@ -71,7 +71,7 @@ async def test_a_failure_is_retried_and_only_its_partition_waits(stage: Stage) -
     seen.release.set()
     async with stage.observing(handler):
         await until(lambda: seen.has("0-2"))
-    *before, last = [context.try_number for context in seen.contexts if context.idempotency_key == "0-1"]
+    *before, last = [context.try_number for context in seen.contexts if position_of(context) == "0-1"]
     assert before == list(range(1, len(before) + 1))
     assert last == 1  # a new process counts again
     assert (await stage.status()).failing == ()

@@ -6,7 +6,7 @@ import asyncio
 
 from tests.log.conformance.cluster import SECONDS, append, poll_members_until, read_count
 from tests.providers.waiting import until
-from tests.roles.observer.stage import START, TOPICS, Seen, Stage
+from tests.roles.observer.stage import START, TOPICS, Seen, Stage, position_of
 
 from tidelog.log.topics import letters_partition
 from tidelog.observer.dead_letters import RedriveRequest, request_redrive
@@ -33,7 +33,7 @@ async def test_a_letter_is_redriven_once(stage: Stage) -> None:
         await until(lambda: seen.keys()[-1] == "0-1")
         await stage.partitions[0].enqueued(1)
         await until(lambda: seen.has("0-3"))
-    assert [context.idempotency_key for context in seen.contexts if context.is_redrive] == ["0-0", "0-1"]
+    assert [position_of(context) for context in seen.contexts if context.is_redrive] == ["0-0", "0-1"]
     assert await stage.open_letters() == []
     assert await request(stage) == 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.providers.waiting import until
-from tests.roles.observer.stage import HASTY, NEVER, START, TOPICS, Seen, Stage
+from tests.roles.observer.stage import HASTY, NEVER, START, TOPICS, Seen, Stage, position_of
 
 from tidelog.observer.status import observer_statuses
 from tidelog_events.instants import SECOND, Instant
@@ -17,7 +17,7 @@ async def test_unresolved_events_are_counted_and_dated(stage: Stage) -> None:
     await first.enqueued(5)
     await second.enqueued(3)
     seen = Seen()
-    handler = seen.blocking_handler(lambda context: context.idempotency_key == "0-1")
+    handler = seen.blocking_handler(lambda context: position_of(context) == "0-1")
     no_grace = replace(HASTY, grace_seconds=0.0)
     async with stage.observing(handler, timeout=NEVER, settings=no_grace) as observer:
         await until(lambda: seen.has("0-1") and observer.counters.delivered == 4)

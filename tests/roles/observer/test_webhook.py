@@ -108,14 +108,14 @@ async def test_each_event_is_posted_with_a_signature_and_the_same_id_in_each_try
     ):
         await until(lambda: observer.counters.delivered == 2)
     headers, body = receiver.requests[0]
-    assert [request.headers["Tidelog-Id"] for request in receiver.requests] == ["0-0", "0-0", "0-1"]
-    assert (headers["Tidelog-Event"], headers["X-More"]) == ("enqueued", "1")
-    sent = orjson.loads(body)
-    assert (sent["id"], sent["observer"], sent["transition"]["job_id"]) == ("0-0", "crm", "q/0")
-    assert sent["job"] is None
     first, repeated, second = (orjson.loads(each)["event_id"] for _, each in receiver.requests)
     assert first == repeated != second
-    assert verify(SECRET, headers, body) == "0-0"
+    assert [request.headers["Tidelog-Id"] for request in receiver.requests] == [first, first, second]
+    assert (headers["Tidelog-Event"], headers["X-More"]) == ("enqueued", "1")
+    sent = orjson.loads(body)
+    assert (sent["id"], sent["observer"], sent["transition"]["job_id"]) == (first, "crm", "q/0")
+    assert sent["job"] is None
+    assert verify(SECRET, headers, body) == first
     for secret, altered in (("another secret, as long", body), (SECRET, body + b" ")):
         with pytest.raises(BadSignature, match="does not match the body"):
             verify(secret, headers, altered)

@@ -8,6 +8,7 @@ from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
 from tidelog.roles.worker.driver_port import Appended, Drain, Retire, SendFailed, StopUnstarted, Unconfirmed
 from tidelog.roles.worker.outcomes import returned
 from tidelog.roles.worker.settings import WorkerRetired
+from tidelog_events.commands import WithdrawClaims
 
 
 def test_an_idle_worker_withdraws_its_claim_and_ends() -> None:
@@ -173,3 +174,31 @@ def test_a_retiring_worker_returns_late_grants_and_a_stop_has_its_usual_effect()
     sim.end(job)
     sim.confirm(sim.reports[0])
     assert sim.driver.failure is None
+
+
+def withdrawals(sim):
+    return [each.command for each in sim.sent if isinstance(each.command, WithdrawClaims)]
+
+
+@pytest.mark.parametrize("failure", [SendFailed, Unconfirmed])
+def test_a_claim_that_was_given_up_is_withdrawn_until_the_log_has_that(failure) -> None:
+    sim = Simulation()
+    unanswered = sim.claim()
+    sim.advance(200)  # no engine replies
+    sim.step(Drain(30))
+    (first,) = withdrawals(sim)
+    assert unanswered.command_id in first.claims
+    sim.step(failure((first.command_id,)))
+    assert not sim.driver.is_done()
+    sim.advance(1)
+    (second,) = withdrawals(sim)
+    assert second.claims == first.claims
+    sim.step(Appended((second.command_id,), is_durable=True))
+    assert sim.driver.is_done()
+
+
+def test_a_claim_whose_jobs_have_begun_to_arrive_is_not_withdrawn() -> None:
+    sim = Simulation()
+    sim.grant(sim.claim(), sim.job("a"), more=True)
+    sim.step(Drain(30))
+    assert [each.claims for each in withdrawals(sim)] == [()]

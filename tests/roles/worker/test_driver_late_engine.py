@@ -14,6 +14,7 @@ from tidelog.roles.worker.driver_port import (
     Appended,
     Began,
     Extend,
+    LogChanged,
     Progressed,
     SendFailed,
     Unconfirmed,
@@ -193,3 +194,22 @@ def test_a_job_that_is_granted_late_in_its_lease_keeps_it():
     sim.step(*(Appended((each.command_id,), each.is_durable) for each in sim.sent))
     wait(sim, 120)
     assert not sim.stopped
+
+
+@pytest.mark.parametrize("is_renewed", [True, False])
+@pytest.mark.parametrize("news", ["hello", "log"])
+def test_a_lease_is_checked_at_once_after_a_failover(news, is_renewed):
+    sim, job = running()
+    sim.advance(1)
+    sim.step(Answered(Hello(partition=PARTITION)) if news == "hello" else LogChanged())
+    [heartbeat] = sim.heartbeats
+    sim.renew(heartbeat, lost=[] if is_renewed else [job.job_id])
+    assert bool(sim.stopped) != is_renewed
+    sim.advance(15)
+    assert not sim.heartbeats
+
+
+def test_a_takeover_of_another_partition_causes_no_heartbeat():
+    sim, _ = running()
+    sim.step(Answered(Hello(partition=(PARTITION + 1) % PARTITIONS)))
+    assert not sim.heartbeats

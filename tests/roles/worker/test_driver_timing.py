@@ -26,7 +26,8 @@ class _Chaos:
 
     def turn(self) -> None:
         sim, chance = self.sim, self.chance
-        self.waiting += [outgoing.command for outgoing in sim.sent if outgoing.command not in self.waiting]
+        sent = [each.command for each in sim.sent if isinstance(each.command, Claim | Heartbeat | Report)]
+        self.waiting += [command for command in sent if command not in self.waiting]
         self.running += sim.started
         happens = chance.random()
         if self.waiting and happens < 0.6:

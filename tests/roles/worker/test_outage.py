@@ -136,7 +136,10 @@ async def test_a_thread_that_must_stop_does_not_wait_out_the_timeout_of_a_lost_s
     are_lost = lose_steps(monkeypatch, 1)
     installation.job(work, timeout=0.5, retry=Retry(max_attempts=1))
     await installation.client.enqueue("work")
-    async with installation.running_worker():
+    async with installation.running_worker() as worker:
+        if not is_after_timeout:  # the timeout rests while the step waits for its record
+            await are_lost.wait()
+            worker.request_stop(grace_seconds=0)
         assert await asyncio.to_thread(has_ended.wait, SECONDS)
     assert are_lost.is_set()
 

@@ -346,6 +346,8 @@ async def test_the_id_of_its_policies_tells_a_worker_from_one_with_other_handler
         async with installation.running_worker() as worker, asyncio.timeout(SECONDS):
             while worker.worker_id not in ids:
                 sent = [orjson.loads(each.value) for each in await reader.read(max_records=99, timeout=1)]
-                ids |= {claim["worker_id"]: claim["policies_id"] for claim in sent}
+                ids |= {
+                    claim["worker_id"]: claim["policies_id"] for claim in sent if claim["type"] == "claim"
+                }
     first, same, other = ids.values()
     assert first == same != other

@@ -354,12 +354,12 @@ def test_init_creates_the_folder_and_does_not_fail_on_a_host_without_the_store(o
     assert len(site.stored()) == 1
     (tmp_path / "file").touch()
     with site.cli.having(large_values=f"{tmp_path}/file/values").start("init") as init:
-        init.expect("Large values have no folder yet", SECONDS)
+        init.expect("This host cannot use large values", SECONDS)
         assert init.end() == 0
 
 
 @pytest.mark.long
-def test_up_leaves_an_empty_mount_point_to_init(postgres_dsn, tmp_path):
+def test_only_a_beginning_anew_fills_an_empty_mount_point(postgres_dsn, tmp_path):
     source = "from tidelog import App\napp = App()\napp.job('a')(lambda: None)"
     (tmp_path / "small.py").write_text(source)
     cli = running.Installation(tmp_path).having(
@@ -375,7 +375,9 @@ def test_up_leaves_an_empty_mount_point_to_init(postgres_dsn, tmp_path):
                 wait_until(lambda: "volume is mounted" in "".join(up.said))
             up.stop()
         assert folder.exists() == creates
-    assert cli.run("init").exit_code == 0
+    assert "volume is mounted" in cli.run("init").stderr
+    assert not folder.exists()
+    assert cli.run("init", "--anew").exit_code == 0
     assert folder.exists()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final, Self
@@ -22,6 +22,7 @@ from tidelog.util.formatting import plural
 from tidelog.util.liveness import silent_seconds
 from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
+from tidelog_events.instants import Instant
 from tidelog_postgres.errors import ProjectionRefused
 from tidelog_postgres.indexes import IndexState
 from tidelog_postgres.migration import LateIndex
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 _LOG: Final = "log"
 _POSTGRES: Final = sessions.POSTGRES
 _WORKER: Final = "worker"
+_ACKNOWLEDGE: Final = "This error stays until you run `tidelog doctor --acknowledge`."
 _SILENT_SECONDS: Final = 60.0
 _CONNECT_SECONDS: Final = 3.0
 """How long to retry to connect to Postgres."""
@@ -79,7 +81,6 @@ class Target:
         clock: this host's clock.
         service_seconds: timeout for the first reply of the log and of Postgres.
         check_seconds: timeout of each check.
-        requires_observers: whether an observer, source or sink without a process is an error.
         large_values: as in `CheckContext`.
         databases: the addresses of Postgres at which to look for locks and old snapshots.
     """
@@ -93,7 +94,6 @@ class Target:
     clock: Clock = wall_clock
     service_seconds: float = 15.0
     check_seconds: float = 30.0
-    requires_observers: bool = False
     large_values: Settings | None = None
     databases: Collection[str] = ()
 
@@ -148,20 +148,32 @@ async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
                 postgres=(await inspecting)[0] if CHECKS[name].needs_postgres else None,
                 outboxes=target.outboxes,
                 clock=target.clock,
-                requires_observers=target.requires_observers,
                 large_values=target.large_values,
             )
             return await _check(name, context, target.check_seconds)
 
         checked = [] if log is None else await gather(check(log, name) for name in _FUNCTIONS if name in only)
-        _, postgres_finding = await inspecting
+        inspection, postgres_finding = await inspecting
         findings = [log_finding] if _LOG in only or log_finding.unreachable else []
         if postgres_finding is not None and (_POSTGRES in only or postgres_finding.health is not Health.OK):
             findings.append(postgres_finding)
         findings += chain.from_iterable(checked)
+        if any(finding.lost_at is not None for finding in findings):
+            if not needs_postgres:
+                inspection, _ = await _inspect_postgres(target)
+            findings = _unacknowledged(findings, inspection.acknowledged_until if inspection else None)
         # Checks that meet the log of an earlier release report that as a finding of the log. One is enough.
         of_log = [finding for finding in findings if finding.check == _LOG]
         return of_log[-1:] + [finding for finding in findings if finding.check != _LOG]
+
+
+def _unacknowledged(findings: list[Finding], until: Instant | None) -> list[Finding]:
+    """Drop the losses that were acknowledged, and tell for the others how to do that."""
+    return [
+        finding if finding.lost_at is None else replace(finding, advice=f"{finding.advice} {_ACKNOWLEDGE}")
+        for finding in findings
+        if finding.lost_at is None or until is None or finding.lost_at > until
+    ]
 
 
 async def _check(name: str, context: CheckContext, seconds: float) -> list[Finding]:

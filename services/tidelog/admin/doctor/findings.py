@@ -12,6 +12,7 @@ from tidelog.log.port import Log, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.util.clock import Clock, wall_clock
 from tidelog_events.identity import JobId, QueueName
+from tidelog_events.instants import Instant
 from tidelog_projections.read.inspection import Inspection
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class Finding:
         remedy: what the advice recommends for the queue, the job `job_id` or the `observer`.
         runbook: the page of the manual that helps, if it is not that of the check.
         name: tells warnings of one check apart: `memory`, `disk`, `standbys` or `emits`. Otherwise None.
+        lost_at: if it reports a loss of data, its time. Such a finding stays until it is acknowledged.
     """
 
     check: str
@@ -78,6 +80,7 @@ class Finding:
     observer: str | None = None
     runbook: str | None = None
     name: str | None = None
+    lost_at: Instant | None = None
 
 
 def worst(findings: Collection[Finding]) -> Health:
@@ -112,7 +115,6 @@ class CheckContext:
     postgres: Inspection | None = None
     outboxes: Callable[[], Awaitable[Sequence[OutboxStatus]]] = no_outboxes
     clock: Clock = wall_clock
-    requires_observers: bool = False
     large_values: Settings | None = None
 
     async def partitions_of(self, topic: str) -> list[TopicPartition]:

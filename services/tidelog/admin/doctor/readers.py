@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,16 +21,16 @@ from tidelog.inspection.lag import (
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import bounds_of, newest_records
-from tidelog.observer.bookmarks import OffsetGap, read_bookmarks
 from tidelog.observer.status import ObserverStatus, observer_statuses
 from tidelog.topics.groups import SINK, SOURCE, Halt
-from tidelog.util.formatting import at, listed, plural
+from tidelog.util.clock import gather
+from tidelog.util.formatting import listed, plural
 from tidelog.util.shell import suggest
 from tidelog.util.together import both
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import MISMATCH_ADVICE
-from tidelog_projections.read.inspection import Inspection
+from tidelog_projections.read.inspection import Inspection, SavedLoss
 from tidelog_projections.tables.position import ProjectionPosition
 
 LAG: Final = "lag"
@@ -38,8 +39,6 @@ OBSERVERS: Final = "observers"
 _LAG_WARNING_SECONDS: Final = 10.0
 _LATE_SECONDS: Final = 60.0
 _ERROR_CHARS: Final = 200
-_GAP_SHOWN: Final = 7 * 86_400 * SECOND
-_GAP_RUNBOOK: Final = "docs/runbooks/observer-is-stuck.md#its-offsets-have-expired"
 
 
 # --- Engines, and consumer groups that are not Tidelog's
@@ -64,8 +63,43 @@ async def check_lag(context: CheckContext) -> list[Finding]:
     """The lag of the engines, and of each group on Tidelog's topics that is not a role or an observer."""
     names = [spec.name for spec in context.topics.specs()]
     engine_lag = partial(_engine_lag, context)
-    engine, groups = await both(unless_held(context, LAG, names, engine_lag), _group_lags(context))
-    return [*engine, *groups]
+    checks = (
+        unless_held(context, LAG, names, engine_lag),
+        _group_lags(context),
+        _holders_of_retention(context),
+    )
+    return [finding for findings in await gather(checks) for finding in findings]
+
+
+async def _holders_of_retention(context: CheckContext) -> list[Finding]:
+    """The readers for which a log in Postgres keeps records beyond their retention."""
+    log, topics = context.log, context.topics
+    held: dict[str, set[str]] = defaultdict(set)
+
+    async def look_at(tp: TopicPartition, oldest: float) -> None:
+        expired, start = await both(log.offset_at(tp, oldest), log.start_offset(tp))
+        if expired > start:
+            for group, offset in (await log.needed_offsets(tp)).items():
+                if offset < expired:
+                    held[group].add(tp.topic)
+
+    inputs = [] if log.is_shared else [topics.commands, topics.links, topics.transitions]
+    await gather(
+        look_at(TopicPartition(name, number), context.clock() / SECOND - topic.retention_seconds)
+        for name, topic in (await log.describe_topics(inputs)).items()
+        if topic.retention_seconds is not None
+        for number in range(topic.partitions)
+    )
+    return [_judge_holder(context, group, sorted(names)) for group, names in sorted(held.items())]
+
+
+def _judge_holder(context: CheckContext, group: str, names: list[str]) -> Finding:
+    advice = "Start that role, or let it catch up."
+    if group.startswith(context.topics.observer_groups):
+        forget = suggest("observers forget", group.removeprefix(context.topics.observer_groups))
+        advice = f"Start that observer, or let it catch up. If it is not needed any more: {forget}."
+    message = f"the log keeps expired records of {' and '.join(names)}, because {group} has not read them"
+    return Finding(LAG, Health.WARNING, message, advice, title=f"{group} holds retention back")
 
 
 async def _engine_lag(context: CheckContext) -> list[Finding]:
@@ -130,7 +164,22 @@ async def check_projection(context: CheckContext) -> list[Finding]:
     if context.postgres is None:
         return []
     comparing = partial(_compare_positions, context, context.postgres)
-    return await unless_held(context, PROJECTION, [context.topics.transitions], comparing)
+    findings = await unless_held(context, PROJECTION, [context.topics.transitions], comparing)
+    return [*findings, *(_judge_saved(saved) for saved in context.postgres.saved_losses)]
+
+
+def _judge_saved(saved: SavedLoss) -> Finding:
+    return Finding(
+        PROJECTION,
+        Health.ERROR,
+        f"the log has lost jobs or changes, and tidelog.{saved.table} has {plural(saved.rows, 'row')} about"
+        " them",
+        "Repair that with `tidelog enqueue-lost` and `tidelog repeat-lost`, unless this database is a copy of"
+        " another installation's, which runs these jobs itself.",
+        title="The log has lost jobs or changes",
+        runbook="docs/runbooks/kafka-was-lost.md#restore",
+        lost_at=saved.at,
+    )
 
 
 async def _compare_positions(context: CheckContext, postgres: Inspection) -> list[Finding]:
@@ -207,7 +256,8 @@ def _judge_age(lags: Collection[PartitionLag], now: Instant) -> Finding:
         PROJECTION,
         Health.WARNING if age <= _LATE_SECONDS else Health.ERROR,
         message,
-        "Check that `tidelog projector` runs, and read its log. If it is only slow, start more projectors.",
+        "Check that `tidelog projector` runs, that all projectors have this TIDELOG_POSTGRES, and read their "
+        "logs. If they are only slow, start more of them.",
         title=f"Postgres is {plural(events, 'event')} behind",
     )
 
@@ -216,43 +266,19 @@ def _judge_age(lags: Collection[PartitionLag], now: Instant) -> Finding:
 
 
 async def check_observers(context: CheckContext) -> list[Finding]:
-    """The lag, failures, dead letters and gaps of each observer."""
+    """The lag, failures and dead letters of each observer."""
     now = context.clock()
     statuses = await observer_statuses(context.log, context.topics)
     if not statuses:
         return [Finding(OBSERVERS, Health.OK, "no observers")]
-    is_required = context.requires_observers
-    bookmarks = await read_bookmarks(context.log, context.topics, (now - _GAP_SHOWN) / SECOND)
-    return [
-        finding
-        for status in statuses
-        for finding in judge_observer(status, now, is_required=is_required)
-        + judge_gaps(status.observer_id, bookmarks[status.observer_id].gaps, now)
-    ]
+    return [finding for status in statuses for finding in judge_observer(status, now)]
 
 
-def judge_gaps(observer: str, gaps: Collection[OffsetGap], now: Instant) -> list[Finding]:
-    """The events that an observer has skipped in the last week. Each of its processes notes its own gap."""
-    if not (gaps := [gap for gap in gaps if now - gap.until < _GAP_SHOWN]):
-        return []
-    since = min((gap.since for gap in gaps if gap.since is not None), default=None)
-    whole = OffsetGap(sum(gap.events for gap in gaps), since, max(gap.until for gap in gaps))
-    message = (
-        f"the offsets of {observer} had expired, so it skipped up to {plural(whole.events, 'event')}"
-        f"{'' if since is None else f' from {at(Instant(since))}'} until {at(Instant(whole.until))}"
-    )
-    title, runbook = f"The observer {observer} has skipped events", _GAP_RUNBOOK
-    return [Finding(OBSERVERS, Health.WARNING, message, whole.advice(observer), title=title, runbook=runbook)]
-
-
-def judge_observer(status: ObserverStatus, now: Instant, *, is_required: bool = False) -> list[Finding]:
-    """One finding for the lag, and one for each other problem. A required observer must have a process."""
+def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
+    """One finding for the lag, and one for each other problem."""
     observer = status.observer_id
     halted = _judge_halt(status)
     findings = [halted or _judge_observer_lag(status, now)]
-    if is_required and not status.members:
-        down = _not_running(observer, Health.ERROR, f"{observer} has no process in its consumer group")
-        findings = [halted, down] if halted else [down]
     if status.lost and Halt.EXPIRED.cause_in(status.note) is None:
         findings.append(
             Finding(
@@ -324,7 +350,8 @@ def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:
     seconds = status.lag_seconds(now)
     message = f"{status.observer_id} is {plural(status.events, 'event')} ({seconds:.1f} s) behind"
     if not status.members:
-        return _not_running(status.observer_id, Health.WARNING, f"{message}, and no process runs it")
+        health = Health.WARNING if seconds <= _LATE_SECONDS else Health.ERROR  # a deploy takes a moment
+        return _not_running(status.observer_id, health, f"{message}, and no process runs it")
     if seconds <= _LATE_SECONDS:
         return Finding(OBSERVERS, Health.OK, message)
     if status.observer_id.startswith(SINK):
@@ -341,5 +368,5 @@ def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:
 
 def _not_running(observer: str, health: Health, message: str) -> Finding:
     forget = suggest("observers forget", observer)
-    advice = f"Start one: `tidelog observe MODULE:APP`. If it is not needed any more: {forget}."
+    advice = f"Start one: `tidelog observe MODULE:APP`. If it is not needed, remove it, and run {forget}."
     return Finding(OBSERVERS, health, message, advice, title=f"The observer {observer} does not run")

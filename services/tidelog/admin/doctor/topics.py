@@ -8,7 +8,7 @@ from typing import Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.inspection.lag import LOG_TIMEOUT
-from tidelog.inspection.lost_ends import REPORTED_FOR, check_ends
+from tidelog.inspection.lost_ends import check_ends
 from tidelog.inspection.origin import ForeignState, check_not_lost, check_origins
 from tidelog.log.kafka.options import WrongKafkaOptions
 from tidelog.log.port import Isolation, Log, Record, TopicDescription, TopicPartition, TopicSpec
@@ -60,6 +60,10 @@ _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
         Health.WARNING,
         f"A replica that is behind may become the leader, and acknowledged jobs are then lost. {_ALTER}",
     ),
+    TopicSetting.FLUSH: (
+        Health.WARNING,
+        f"With one replica and no flush, a power failure may lose acknowledged jobs. {_ALTER}",
+    ),
     TopicSetting.REPLICATION: (
         Health.WARNING,
         "Losing a broker may lose records. Raise the replication factor with kafka-reassign-partitions.",
@@ -108,21 +112,21 @@ async def check_topics(context: CheckContext) -> list[Finding]:
 
 
 async def _check_losses(context: CheckContext, found: Mapping[str, TopicDescription]) -> list[Finding]:
-    """The lost ends that engines have noticed recently. Raises `ForeignState` for one that stops them."""
+    """The losses that engines have noticed. Raises `ForeignState` for one that stops them."""
     if not context.log.is_shared:
         return []
     count = min(found[name].partitions for name in context.topics.partitioned)
     return [
         Finding(
             TOPICS,
-            Health.WARNING,
+            Health.ERROR,
             f"{format_instant(Instant(loss.at))}: {loss.what}",
             loss.advice,
             title="lost records",
+            lost_at=Instant(loss.at),
         )
         for notes in (await check_ends(context.log, context.topics, range(count))).values()
         for loss in notes.losses
-        if context.clock() - loss.at < REPORTED_FOR
     ]
 
 
@@ -154,7 +158,8 @@ def judge_topics(
                 Health.ERROR,
                 f"missing topics: {', '.join(missing)}",
                 "If they have other names, set TIDELOG_PREFIX. If Kafka has lost them, run `tidelog restore`"
-                " (docs/runbooks/kafka-was-lost.md). Otherwise create them: `tidelog init`.",
+                " (docs/runbooks/kafka-was-lost.md). Otherwise create them: `tidelog init`, with `--anew` if"
+                " they have existed before.",
             )
         )
     wrong = [
@@ -303,9 +308,10 @@ def judge_rejected_events(postgres: Inspection) -> Finding:
         return Finding(REJECTS, Health.OK, "no events missing in Postgres")
     return Finding(
         REJECTS,
-        Health.WARNING,
+        Health.ERROR,
         f"Postgres could not store {plural(postgres.rejects, 'event')}. The newest: "
         f"{(postgres.newest_reject or '')[:_REASON_CHARS]}",
         "The jobs are shown without them. For details, query the table tidelog.projection_rejects.",
         error=(postgres.newest_reject or "")[:_REASON_CHARS],
+        lost_at=postgres.rejected_at,
     )

@@ -6,7 +6,6 @@ state is written last: engines refuse a partition that has events but no state.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -25,6 +24,7 @@ from tidelog.core.changelog import (
     rewound,
 )
 from tidelog.core.messages import encode_message, target_of
+from tidelog.inspection.belonging import WATCH_SECONDS, check_no_projector
 from tidelog.inspection.lag import LOG_TIMEOUT, sequence_and_time
 from tidelog.inspection.lost_ends import InputNotes, lost_from
 from tidelog.inspection.origin import current_origin, ids_by_topic, is_replaced
@@ -53,17 +53,12 @@ from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import JobId, partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import NotACommand, parse_command, read_object
-from tidelog_postgres.errors import ProjectionRefused
-from tidelog_postgres.exclusive import exclusive
 from tidelog_projections.read import lost_jobs
-from tidelog_projections.versions import SWAP_LOCK
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 _APPEND_BYTES: Final = 2 * 1024 * 1024
-_WAITERS: Final = """SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database
-WHERE datname = current_database() AND locktype = 'advisory' AND objid = $1 AND NOT granted"""
 _Unread = tuple[int | None, int, Placement]
 """Where an input continues after the cut.
 
@@ -109,7 +104,7 @@ class Restore:
     partitions: int
     progress: Callable[[str], None] = lambda _: None
     if_unsure: Literal["skip", "repeat"] | None = None
-    watch_seconds: int = 5  # an idle projector takes its lock every 2 to 3 s
+    watch_seconds: int = WATCH_SECONDS
 
     @property
     def new(self) -> Topics:
@@ -135,7 +130,7 @@ class Restore:
         await self._check_source()
         target, new = self.target, self.new
         await self._check_empty()
-        await self._check_no_projector()
+        await check_no_projector(self.tables, self.watch_seconds)
         committed: dict[str, dict[int, int]] = {name: {} for name in observers} | await self._observers()
         found = await self.source.describe_topics([*self.old.partitioned, self.old.observer_dead_letters])
         cuts: list[Cut] = []
@@ -209,18 +204,6 @@ class Restore:
                 " TIDELOG_LOG and TIDELOG_PREFIX. If an earlier restore has written them, see"
                 " docs/runbooks/kafka-was-lost.md#if-a-restore-is-interrupted."
             )
-
-    async def _check_no_projector(self) -> None:
-        """Hold the lock of the projectors, and see whether one waits. That also works through a pooler."""
-        in_use = ProjectionRefused(
-            f"A projector or a rebuild uses the tables at {self.tables.address}, so nothing has changed. Stop"
-            " all processes first. For a rehearsal, set TIDELOG_POSTGRES to another database."
-        )
-        async with exclusive(self.tables.postgres, SWAP_LOCK, in_use):
-            for _ in range(self.watch_seconds * 10):
-                await asyncio.sleep(0.1)
-                if await self.tables.read(lambda c: c.fetchval(_WAITERS, SWAP_LOCK)):
-                    raise in_use
 
     async def _save_lost(self, cuts: list[Cut], unread: AsyncIterator[NewRecord]) -> None:
         """Save the jobs that only the tables have. Raises `RestoreRefused` if the source is empty."""

@@ -26,7 +26,6 @@ from tidelog.log.port import Log
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import PREFIX, Settings
-from tidelog.util.private import make_private
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.jsontext import Json, loads
 from tidelog_projections.projection import Projection
@@ -132,9 +131,7 @@ async def run_demo(folder: Path, *, keep: bool = False, kafka: str | None = None
 
 def make_home() -> Path:
     """A temporary folder for an embedded installation."""
-    home = Path(tempfile.mkdtemp(prefix="tidelog-demo-"))
-    make_private(home, may_hold_postgres=True)
-    return home
+    return Path(tempfile.mkdtemp(prefix="tidelog-demo-"))
 
 
 def find_files(root: Path) -> list[Path]:

@@ -40,6 +40,8 @@ class Workflow:
         self.jobs: list[NewJob] = []
         self.batches: list[str] = []
         self._job_ids: dict[str, str] = {}
+        self._joins: dict[tuple[object, ...], str] = {}
+        self._reused_joins = 0
 
     def add(
         self,
@@ -77,11 +79,9 @@ class Workflow:
         mode = options.get("mode", DependencyMode.ON_SUCCESS)
         while len(parents) > MAX_PARENTS and mode != DependencyMode.ON_FAILURE:
             parents = [
-                self.add(
-                    f"{name}.join-{len(self.jobs)}",
-                    JOIN_WIRE_NAME,
-                    {},
-                    after=parents[start : start + MAX_PARENTS],
+                self._join(
+                    name,
+                    parents[start : start + MAX_PARENTS],
                     queue=options.get("queue") or request.queue,
                     mode=mode,
                     priority=options.get("priority", DEFAULT_PRIORITY),
@@ -97,6 +97,19 @@ class Workflow:
             self.batches.append(new.job_id)
         self._job_ids[name] = new.job_id
         return new.job_id
+
+    def _join(self, name: str, parents: list[str], **options: Unpack[WorkflowJobOptions]) -> str:
+        """The id of a join. Jobs with the same parents share it, or the links would multiply."""
+        kind = (*parents, *options.values())
+        if kind in self._joins:
+            self._reused_joins += 1
+        else:
+            # A start may be repeated by a release that shares no joins. An id must then mean the same join.
+            number = len(self.jobs) + self._reused_joins
+            self._joins[kind] = self.add(
+                f"{name}.join-{number}", JOIN_WIRE_NAME, {}, after=parents, **options
+            )
+        return self._joins[kind]
 
     def _job_id(self, name: str) -> str:
         if "/" in name:

@@ -10,8 +10,8 @@ from typing import Final, TypedDict
 from tidelog.client.errors import InvalidCommand
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Cancel, Purge, Requeue, Reschedule, Revive
-from tidelog_events.identity import JobId
-from tidelog_events.replies import Result
+from tidelog_events.identity import JobId, is_generated
+from tidelog_events.replies import InvalidReply, Reply, Result
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
@@ -97,6 +97,14 @@ class BulkAction:
     def applies_to(self, job: JobSummary) -> bool:
         """Whether it is meant for a job that is in one of its states."""
         return self.command is not Revive or CancelCause.parse(job.terminal_cause).is_revivable
+
+    def keeps_key(self, job: JobSummary) -> bool:
+        """Whether the command needs `keep_key`, so that a repeated enqueue does not do the job's work twice.
+
+        An id that Tidelog has generated is never kept.
+        """
+        has_own_key = not is_generated(job.job_id.partition("/")[2])
+        return self.command is Purge and job.state is JobState.SUCCEEDED and has_own_key
 
     def waits_for_list(self, job: JobSummary) -> bool:
         """Whether the command for a job is sent only when the whole list has been read.
@@ -187,3 +195,13 @@ def add_results(
         done_before=total.done_before + results.count(Result.DUPLICATE),
         skipped=(*total.skipped, *skipped)[:MAX_SKIPPED],
     )
+
+
+def check_key_was_kept(reply: Reply) -> None:
+    """Raise `InvalidCommand` if an engine of the release before has refused a purge with `keep_key`."""
+    if isinstance(reply, InvalidReply) and reply.field == "keep_key":
+        raise InvalidCommand(
+            reply.field,
+            "an engine of release 0.11.0 cannot keep the keys of succeeded jobs, so it has not purged these "
+            "jobs. Repeat the purge when all engines are upgraded",
+        )

@@ -250,9 +250,9 @@ class JobMethods(ClientBase):
     ) -> None:
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
-        If a job that has not ended depends on it, it is deleted when that one has ended. The log keeps its
-        events, with payload, output and errors, until its own retention ends (`tidelog retention`). To make
-        them unreadable, use `erase`.
+        Its key is then free. If a job that has not ended depends on it, it is deleted when that one has
+        ended. The log keeps its events, with payload, output and errors, until its own retention ends
+        (`tidelog retention`). To make them unreadable, use `erase`.
 
         Raises:
             NotPurgeable: the job has not ended or does not exist, or it is a dead letter whose undos have not

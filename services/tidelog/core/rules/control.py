@@ -179,8 +179,9 @@ def _obstacle_to_requeue(decision: Decision, job: Job, command: Requeue | Enqueu
     """Why a job cannot be requeued, whatever its new deadline is. None if it can."""
     if job.state is JobState.CANCELLED and job.is_undoing:
         return "it has undone its work"
-    will_run = type(command) is not Cancel or job.undos.are_unfinished
-    if will_run and job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
+    # Undos need no key. Its holder may be the job's own caller, which waits for them.
+    needs_key = type(command) is not Cancel and not job.is_undoing
+    if needs_key and job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
         return "another job has its unique key"
     if isinstance(command, Enqueue) and job.journal is not None and job.journal.cleaned_up_after is not None:
         return "it has cleaned up after a failed step. Requeue it with an option first"
@@ -295,7 +296,10 @@ def purge(decision: Decision, command: Purge) -> None:
         decision.warnings += (f"{job.job_id} is purged, and these undos never run: {list(undos.pending)}.",)
     if job.stops_order:
         leave_line(decision, job, command.actor)
-    decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor)))
+    keep_key = command.keep_key and not job.frees_key  # a cleanup does not take back an earlier purge
+    decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor), keep_key=keep_key))
+    if keep_key:
+        decision.state.retained.release_ids(decision.now)
     if undos.are_unfinished and job.caller is not None:
         decision.tell_caller(job, job.caller)  # it has waited for a repair
     if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:

@@ -71,6 +71,7 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
         job = leased_job(decision, command.worker_id, row)
         if job is not None:
             renew(decision, job, command, expiry, row.progress, row.notes)
+            decision.state.queues[job.queue].crew.note_life(command.worker_id, decision.now)
             if row.cursor is not UNSET:
                 save_cursor(decision, job, command, row.cursor)
         rows.append(

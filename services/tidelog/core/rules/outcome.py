@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, assert_never
 
@@ -27,6 +28,7 @@ from tidelog_events.commands import (
     Success,
     UnfinishedOutcome,
     Unroutable,
+    WithdrawClaims,
 )
 from tidelog_events.identity import JobId
 from tidelog_events.replies import ReportReply, Result, RowResult
@@ -52,6 +54,14 @@ def report(decision: Decision, command: Report) -> None:
     _apply_rows(command, [], {}, decision)
 
 
+def release_unstarted(decision: Decision, command: WithdrawClaims, job_ids: Iterable[JobId]) -> None:
+    """Take back leased jobs as if their worker had released them at once. They keep their places."""
+    as_report = Report(actor=command.actor, worker_id=command.worker_id, outcomes=[])
+    for job in map(decision.state.jobs.whole, job_ids):
+        row = ReturnedOutcome(job_id=job.job_id, attempt=job.attempt, next_due=job.due_time)
+        _apply(decision, as_report, row, {})
+
+
 def _apply_rows(
     command: Report, results: list[RowResult], texts: dict[JobId, str], decision: Decision
 ) -> None:
@@ -73,7 +83,10 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
     if job is None:
         return RowResult.STALE_LEASE
     decision.size += job.size
-    decision.state.parking.note_outcome(job.queue, command.worker_id, is_progress=_is_progress(row))
+    is_progress = _is_progress(row)
+    decision.state.parking.note_outcome(job.queue, command.worker_id, is_progress=is_progress)
+    if is_progress:
+        decision.state.queues[job.queue].crew.note_progress(command.worker_id, job, decision.now)
     must_stop = job.cancel_requested
     if job.journal is not None:
         if (undos := job.undos).cancellation is not None:
@@ -94,7 +107,8 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
 def _is_progress(row: Outcome) -> bool:
     """Whether the handler has finished, or has reached a sleep or a wait. A broken one may snooze."""
     if isinstance(row, ReturnedOutcome):
-        return row.wait is not None and row.wait.kind is not WaitKind.SNOOZE
+        wait = row.wait
+        return wait is not None and wait.kind is not WaitKind.SNOOZE and not wait.follows_failed_step
     return type(row) is Success
 
 
@@ -172,6 +186,10 @@ def _end_attempt(
     wait: JobWait | None = None,
 ) -> None:
     """Emit the event of an outcome. Then apply the job's deadline and unique key, and its cascade."""
+    is_step_failure = wait is not None and wait.follows_failed_step
+    if is_step_failure or type(row) is Failure:
+        crew = decision.state.queues[job.queue].crew
+        crew.note_failure(command.worker_id, job, decision.now, is_of_step=is_step_failure)
     decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
     if not job.state.is_terminal:
         drop_if_overdue(decision, job)

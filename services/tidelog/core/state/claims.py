@@ -6,7 +6,7 @@ Nothing here is stored, so it does not survive a takeover.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -68,10 +68,19 @@ class Parking:
             self.queue_timers.set(queue.name, None)
 
     def set_queue_timer(self, queue: Queue, now: Instant) -> None:
-        """Wake the parked claims of a queue when its first job is due, or when a head start ends."""
-        if queue.told and not queue.has_due_work(now):
+        """Wake the parked claims when a job is due for one, or when a head start or a rest ends."""
+        if queue.crew.is_uniform:
+            first_grant = queue.next_grant(now)
+            changes: list[Instant] = []
+        else:
+            choices = dict.fromkeys(queue.crew.choice_of(worker_id, now) for worker_id in queue.parked)
+            grants = [queue.next_grant(now, each) for each in choices]
+            first_grant = min((at for at in grants if at is not None), default=None)
+            changes = [each.until for each in choices if each is not None and each.until is not None]
+        if first_grant is None or first_grant > now:
             queue.told = 0
-        self.queue_timers.set(queue.name, queue.remind_at if queue.told else queue.next_grant(now))
+        wake = queue.remind_at if queue.told else first_grant
+        self.queue_timers.set(queue.name, min(changes if wake is None else [wake, *changes], default=None))
 
     def note_release(self, job_id: JobId, worker_id: WorkerId) -> None:
         """Remember that a worker could not run a job."""
@@ -97,12 +106,18 @@ class Parking:
         most = _FAN_OUT * queue.told if is_late else queue.told + 1
         if len(queue.parked) > 1:
             most = max(most, queue.count_due(now, min(len(queue.parked), queue.room_at(now))))
-        while queue.parked and queue.told < most and queue.has_due_work(now):
-            job_id = queue.peek_due(now) if self.releasers else None
+        while queue.told < most and (claims := _with_due_work(queue, now)):
+            job_id = None
+            if self.releasers:
+                job_id = queue.peek_due(now, queue.crew.choice_of(next(iter(claims)).claim.worker_id, now))
             releasers = None if job_id is None else self.releasers.get(job_id)
             if releasers and queue.told and not is_late:
                 return
-            parked = _least_like(queue, releasers) if releasers else self._in_turn(queue, is_late=is_late)
+            parked = (
+                _least_like(queue, claims, releasers)
+                if releasers
+                else self._in_turn(queue, claims, is_late=is_late)
+            )
             yield parked
             if parked.claim.watch:
                 if is_late or not queue.told:
@@ -110,43 +125,67 @@ class Parking:
                     queue.remind_at = later(now, Micros(self.head_start.length + extra))
                 queue.told += 1
 
-    def _in_turn(self, queue: Queue, *, is_late: bool) -> ParkedClaim:
+    def _in_turn(self, queue: Queue, claims: Collection[ParkedClaim], *, is_late: bool) -> ParkedClaim:
         """The oldest parked claim, but the oldest long poll overtakes the watches if its worker is idle.
 
         That saves a round trip. If a busy worker overtook them too, one process would get all jobs, since
         only the workers that have just had a job send long polls. So would a worker that fails at once, and
         is therefore always idle.
         """
-        first = next(iter(queue.parked.values()))
+        first = next(iter(claims))
         if not first.claim.watch:
             return first
-        polls = (each for each in queue.parked.values() if not each.claim.watch)
+        polls = (each for each in claims if not each.claim.watch)
         if is_late:
             return next(polls, first)
         poll = next((each for each in polls if (queue.name, each.claim.worker_id) not in self.failing), None)
         return first if poll is None or queue.is_leased_by(poll.claim.worker_id) else poll
 
 
-def _least_like(queue: Queue, releasers: tuple[WorkerId, ...]) -> ParkedClaim:
+def _with_due_work(queue: Queue, now: Instant) -> Collection[ParkedClaim]:
+    """The parked claims that would get a job now, in the order of parking."""
+    if queue.crew.is_uniform:
+        return queue.parked.values() if queue.parked and queue.has_due_work(now) else ()
+    choices = {worker_id: queue.crew.choice_of(worker_id, now) for worker_id in queue.parked}
+    has_work = {choice: queue.has_due_work(now, choice) for choice in dict.fromkeys(choices.values())}
+    return [parked for worker_id, parked in queue.parked.items() if has_work[choices[worker_id]]]
+
+
+def _least_like(
+    queue: Queue, claims: Collection[ParkedClaim], releasers: tuple[WorkerId, ...]
+) -> ParkedClaim:
     """The oldest claim of another worker, if possible of one with other handlers, as after a deploy."""
     ids = [queue.parked[each].claim.policies_id for each in releasers if each in queue.parked]
-    return min(
-        queue.parked.values(),
-        key=lambda each: (each.claim.worker_id in releasers, each.claim.policies_id in ids),
-    )
+    return min(claims, key=lambda each: (each.claim.worker_id in releasers, each.claim.policies_id in ids))
 
 
 class KnownPolicies:
-    """The retry policies that claims have declared, for the most recently used ids.
+    """The retry policies and the job types that workers have declared, for the most recently used ids.
 
     An application may have hundreds, so a worker sends them once, and then only their id. An engine that does
     not know an id asks for the policies, and grants that claim no jobs.
     """
 
-    __slots__ = ("_by_id",)
+    __slots__ = ("_by_id", "_job_types")
 
     def __init__(self) -> None:
         self._by_id: OrderedDict[str, dict[str, RetryPolicy]] = OrderedDict()
+        self._job_types: OrderedDict[str, frozenset[str]] = OrderedDict()
+
+    def declare(self, policies_id: str, job_types: Collection[str]) -> None:
+        """Remember for which job types the workers with an id have handlers."""
+        if (declared := frozenset(job_types)) != self._job_types.get(policies_id):
+            self._job_types[policies_id] = declared  # otherwise the old set stays, which compares by identity
+        self._job_types.move_to_end(policies_id)
+        if len(self._job_types) > _MAX_IDS:
+            self._job_types.popitem(last=False)
+
+    def job_types(self, claim: Claim) -> frozenset[str] | None:
+        """The job types of a claim's worker. None if it has not declared them."""
+        if claim.policies_id is None or claim.policies_id not in self._job_types:
+            return None
+        self._job_types.move_to_end(claim.policies_id)
+        return self._job_types[claim.policies_id]
 
     def complete(self, claim: Claim) -> Claim:
         """Remember the policies of a claim. If it has only a known id, return it with that id's policies."""

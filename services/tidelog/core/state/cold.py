@@ -45,6 +45,9 @@ class ColdJob(Message, tag_field="version", tag=Job.__struct_config__.tag):
     state: JobState
     enqueue_sequence: Sequence
     due_time: Instant
+    attempt: int = 0
+    returned: int = 0
+    expired: int = 0
     priority: int = DEFAULT_PRIORITY
     paused: bool = False
     concurrency_key: str | None = None
@@ -80,6 +83,9 @@ def cooled(job: Job) -> ColdJob:
         state=job.state,
         enqueue_sequence=job.enqueue_sequence,
         due_time=job.due_time,
+        attempt=job.attempt,
+        returned=job.returned,
+        expired=job.expired,
         priority=job.priority,
         paused=job.paused,
         concurrency_key=job.concurrency_key,

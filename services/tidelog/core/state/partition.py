@@ -20,6 +20,7 @@ from tidelog.core.state.archive import Archive, JobTable
 from tidelog.core.state.checkpoint import DirtyJobs
 from tidelog.core.state.claims import KnownPolicies, Parking
 from tidelog.core.state.cold import AnyJob
+from tidelog.core.state.crew import Crew, Rests
 from tidelog.core.state.entities import (
     REMOTE_DEPENDENTS,
     HeldCommand,
@@ -116,6 +117,7 @@ class PartitionState:
         self.next_sweep = Instant(0)
         """When to call `forget_idle_queues`."""
         self.parking = Parking()
+        self.rests: Rests = {}
         self.watches: OrderedDict[JobId, list[WatchJob]] = OrderedDict()
         """The clients that wait for the end of each job. The job that was watched last comes last."""
         self.next_calls: dict[JobId, deque[RecordStep]] = {}
@@ -170,7 +172,7 @@ class PartitionState:
         queue = self.queues.get(name)
         if queue is None:
             settings = self.settings.get(name) or QueueSettings(name=name)
-            queue = self.queues[name] = Queue(settings, self.jobs)
+            queue = self.queues[name] = Queue(settings, self.jobs, Crew(name, self.rests))
             if settings.needs_turns:
                 queue.turns = Turns(settings, self.jobs, self.key_buckets)
         queue.is_used = True
@@ -186,6 +188,8 @@ class PartitionState:
         self.queues = {name: queue for name, queue in self.queues.items() if not queue.is_idle()}
         for queue in self.queues.values():
             queue.is_used = False
+        for rest in [rest for rest in self.rests if rest[0] not in self.queues]:
+            del self.rests[rest]
         self.failed = Counter({key: count for key, count in self.failed.items() if count})
 
     def owns(self, job_id: JobId) -> bool:

@@ -9,6 +9,8 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from tidelog.core.keeper import Keeper
 from tidelog.core.state.archive import JobTable
 from tidelog.core.state.cold import AnyJob
@@ -59,6 +61,13 @@ class Retention:
         if keeper.state is None:
             return Instant(keeper.at + max(self.dead_lettered // _QUESTIONS, SECOND))
         return Instant(keeper.at + self.of(keeper.state))
+
+    def rounded_up(self, keeper: Keeper) -> Keeper:
+        """The same keeper, lasting up to a thousandth of its time longer. A second call changes nothing."""
+        if keeper.state is None:
+            return keeper
+        unit = max(self.of(keeper.state) // _PURGE_DELAY, 1)
+        return replace(keeper, at=Instant(keeper.at + -keeper.at % unit))
 
 
 class RetainedJobs:
@@ -209,14 +218,18 @@ class RetainedJobs:
         return max(keepers, key=self._retention.end_of, default=None)
 
     def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
-        """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed."""
+        """Give a job a keeper, unless it has one that lasts as long. Returns whether the job has changed.
+
+        A further keeper lasts a little longer, or each failure in a storm would rewrite their common parent.
+        """
         end_of = self._retention.end_of
         if job.kept_for is not None and end_of(job.kept_for) >= end_of(keeper):
             return False
         end = self.retained_until(job)
         if end is not None and end <= now and self._kept_until(job, now) is None:
             self.add_timer(job, now)  # its own timer may have fired while another job needed it
-        job.kept_for = keeper
+        is_further = job.kept_for is not None and job.kept_for.job_id != keeper.job_id
+        job.kept_for = self._retention.rounded_up(keeper) if is_further else keeper
         return True
 
     def _kept_until(self, job: Job, now: Instant) -> Instant | None:
@@ -270,9 +283,13 @@ class RetainedJobs:
                 self._kept_members.setdefault(batch.job_id, {})[job_id] = None
             else:
                 due.append(job)
-        if due:  # with each purge, so that ids that are free again do not pile up
-            self._jobs.purged.release(Instant(now - self._retention.remember), self._jobs.archive)
+        if due:
+            self.release_ids(now)
         return sorted(due, key=lambda job: job.enqueue_sequence)
+
+    def release_ids(self, now: Instant) -> None:
+        """Forget some ids that are free again. Call it with each purge that keeps one, or they pile up."""
+        self._jobs.purged.release(Instant(now - self._retention.remember), self._jobs.archive)
 
     def _fired(self, now: Instant) -> Iterator[JobId]:
         """Remove the timers that are due, one by one, and yield their jobs."""

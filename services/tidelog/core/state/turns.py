@@ -4,6 +4,9 @@ A queue with fair turns, or with a rate for each key, moves its due jobs into a 
 has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
 its new place when a claim comes. Only the token buckets are stored, so turns start again after a takeover.
 
+The jobs that were set aside (`kinds.py`) stay in their lanes, and each kind has its own heap of lanes. So the
+keys take the same turns for every worker, among the jobs that it may get.
+
 A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
 turn is remembered, since it would otherwise count as a new key each time, and go first.
 """
@@ -19,6 +22,7 @@ from typing import Final, TypeAlias
 
 from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job, QueueSettings, Table
+from tidelog.core.state.kinds import Choice, Kind, kind_of
 from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.timers import MIN_STALE, Timers
 from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, Sequence
@@ -39,6 +43,11 @@ _MAX_IDLE_KEYS: Final = 10_000
 
 The queue forgets all of them when its last lane is removed.
 """
+
+
+def due_entry(job: AnyJob) -> tuple[int, Sequence, JobId]:
+    """The entry of a job in `DueJobs`."""
+    return job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id
 
 
 def first_due(due: DueJobs, jobs: Mapping[JobId, AnyJob]) -> AnyJob | None:
@@ -119,17 +128,18 @@ class _Lane:
     """A key that has Scheduled or Leased jobs.
 
     Attributes:
+        due: its due jobs, by the kind with which they were set aside, and under None all others.
         jobs: how many it has.
         served: the sequence of its last lease under fair turns.
-        turn: its entry in the heap; None if it may start no job.
+        turns: its entry in the heap of each kind of which it may start a job.
         waits: whether a limit keeps it from starting a due job.
     """
 
-    due: DueJobs = field(default_factory=list)
+    due: dict[Kind | None, DueJobs] = field(default_factory=dict)
     jobs: int = 0
     leased: int = 0
     served: Sequence = NO_SEQUENCE
-    turn: _Turn | None = None
+    turns: dict[Kind | None, _Turn] = field(default_factory=dict)
     waits: bool = False
 
 
@@ -141,10 +151,11 @@ class Turns:
         "_busy",
         "_changed",
         "_full",
-        "_heap",
+        "_heaps",
         "_idle",
         "_jobs",
         "_lanes",
+        "_next_kind",
         "_settings",
         "_tokens",
         "size",
@@ -159,7 +170,9 @@ class Turns:
         self._lanes: dict[str, _Lane] = {}
         self._idle: OrderedDict[str, Sequence] = OrderedDict()
         """The last turn (`served`) of each key without a lane, ordered by when its lane was removed."""
-        self._heap: list[_Turn] = []
+        self._heaps: dict[Kind | None, list[_Turn]] = {}
+        self._next_kind: Kind | None = None
+        """The heap in which `has_next` has found the next job."""
         self._changed: dict[str, _Lane] = {}
         self._busy: dict[str, _Lane] = {}
         """Changed lanes with leased jobs. In fair turns they need no place while an idle lane has one."""
@@ -196,13 +209,20 @@ class Turns:
         elif lane.due:
             (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
 
-    def add_due(self, job: AnyJob) -> None:
+    def add_due(self, job: AnyJob, kind: Kind | None = None) -> None:
         """Add a job that has become due. If it is paused, its entry is stale at once."""
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
-        heappush(lane.due, (job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id))
-        if len(lane.due) > 2 * lane.jobs + MIN_STALE:
-            lane.due = sorted({entry for entry in lane.due if first_due([entry], self._jobs)})
+        due = lane.due.get(kind)
+        if due is None:
+            due = lane.due[kind] = []
+        heappush(due, due_entry(job))
+        if len(due) > 2 * lane.jobs + MIN_STALE:
+            due[:] = sorted({entry for entry in due if first_due([entry], self._jobs)})
+
+    def set_aside(self, job: AnyJob) -> None:
+        """Keep a job that was just taken for the claims that may get its kind."""
+        self.add_due(job, kind_of(job))
 
     def reconsider(self) -> None:
         """Give all lanes a new place, after a setting for keys has changed."""
@@ -212,38 +232,47 @@ class Turns:
             for lane in self._lanes.values():
                 lane.served = NO_SEQUENCE
 
-    def has_next(self, now: Instant) -> bool:
+    def has_next(self, now: Instant, choice: Choice | None) -> bool:
         """Whether a key may start a job now."""
         if self._settings.key_rate is not None:
             for key in self._tokens.take_due(now):
                 self._changed[key] = self._lanes[key]
         if self._changed:
             self._place_all(self._changed, now)
-        heap = self._heap
-        while True:
-            if self._busy and (not heap or heap[0][0] > 0):
-                self._place_all(self._busy, now)
-            if not heap:
-                return False
-            first = self._lanes.get(heap[0][-1])
-            if first is not None and first.turn is heap[0]:
-                return True
-            heappop(heap)
+        first = self._first_turn(choice)
+        if self._busy and (first is None or first[0] > 0):
+            self._place_all(self._busy, now)
+            first = self._first_turn(choice)
+        return first is not None
 
     def peek(self) -> JobId:
         """The job that `take` would remove."""
-        return self._lanes[self._heap[0][-1]].due[0][2]
+        return self._lanes[self._heaps[self._next_kind][0][-1]].due[self._next_kind][0][2]
 
     def take(self) -> AnyJob:
         """Remove the next job, which the caller leases."""
-        key = heappop(self._heap)[-1]
+        key = heappop(self._heaps[self._next_kind])[-1]
         lane = self._lanes[key]
-        lane.turn = None
-        job = self._jobs[heappop(lane.due)[2]]
+        lane.turns.clear()
+        job = self._jobs[heappop(lane.due[self._next_kind])[2]]
         # If it is overdue or held back, it is passed over, and no `count` marks the lane.
         if job.deadline is not None or job.unique_key is not None:
             self._changed[key] = lane
         return job
+
+    def _first_turn(self, choice: Choice | None) -> _Turn | None:
+        """The first turn in the heaps that a choice allows. Notes its heap."""
+        first: _Turn | None = None
+        for kind, heap in self._heaps.items():
+            if kind is not None and choice is not None and not choice.allows(kind):
+                continue
+            while heap and (
+                (lane := self._lanes.get(heap[0][-1])) is None or lane.turns.get(kind) is not heap[0]
+            ):
+                heappop(heap)
+            if heap and (first is None or heap[0] < first):
+                first, self._next_kind = heap[0], kind
+        return first
 
     def _remove(self, key: str, lane: _Lane) -> None:
         del self._lanes[key]
@@ -262,24 +291,29 @@ class Turns:
         for key, lane in lanes.items():
             self._place(key, lane, now)
         lanes.clear()
-        if len(self._heap) > 2 * len(self._lanes) + MIN_STALE:
-            self._heap[:] = [lane.turn for lane in self._lanes.values() if lane.turn is not None]
-            heapify(self._heap)
+        for kind, heap in self._heaps.items():
+            if len(heap) > 2 * len(self._lanes) + MIN_STALE:
+                heap[:] = [lane.turns[kind] for lane in self._lanes.values() if kind in lane.turns]
+                heapify(heap)
 
     def _place(self, key: str, lane: _Lane, now: Instant) -> None:
-        """Put a lane into the heap, or note what it waits for."""
+        """Put a lane into the heaps, or note what it waits for."""
         settings = self._settings
         is_limited = (settings.key_limit is not None or settings.key_rate is not None) and key != _NO_KEY
         if lane.waits:
             self._stop_waiting(key, lane)
-        if first_due(lane.due, self._jobs) is None or (is_limited and self._must_wait(key, lane, now)):
-            lane.turn = None
+        for kind in [kind for kind, due in lane.due.items() if first_due(due, self._jobs) is None]:
+            del lane.due[kind]
+            lane.turns.pop(kind, None)
+        if not lane.due or (is_limited and self._must_wait(key, lane, now)):
+            lane.turns.clear()
             return
-        rank, sequence, _ = lane.due[0]
-        turn = lane.leased if settings.fair else 0, lane.served, rank, sequence, key
-        if turn != lane.turn:
-            lane.turn = turn
-            heappush(self._heap, turn)
+        for kind, due in lane.due.items():
+            rank, sequence, _ = due[0]
+            turn = lane.leased if settings.fair else 0, lane.served, rank, sequence, key
+            if turn != lane.turns.get(kind):
+                lane.turns[kind] = turn
+                heappush(self._heaps.setdefault(kind, []), turn)
 
     def _must_wait(self, key: str, lane: _Lane, now: Instant) -> bool:
         """Whether a limit keeps a key from starting a job now. Notes which one."""

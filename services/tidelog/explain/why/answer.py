@@ -75,6 +75,8 @@ class ReasonCode(StrEnum):
     """No worker claims jobs from the queue. `queue`, `within_seconds`, `other_workers` (of other queues)."""
     WORKERS_BUSY = "workers_busy"
     """All workers of the queue are busy. `queue`, `workers`."""
+    WORKERS_REST = "workers_rest"
+    """Some workers only fail jobs of this type, and leave them to the others. `queue`, `workers`."""
     HANDLERS_HANG = "handlers_hang"
     """Handlers did not stop after their timeout in the last hour, and block the queue's workers. `queue`,
     `handlers`: [{`wire_name`, `attempts`}]."""

@@ -13,6 +13,7 @@ from tidelog.explain.why.reasons import EngineState, Evidence, explain
 from tidelog.explain.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
 from tidelog.inspection.active_workers import active_workers
 from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fresh
+from tidelog.inspection.rests import Rest, find_rests
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.inspection.transactions import holding_jobs
 from tidelog.log.port import LogError, OpenTransaction, TopicPartition
@@ -122,9 +123,17 @@ async def _explain(
         lag=lags[0] if lags else None,
         engine=engine,
         held=held,
+        rests=await _rests(log, TopicPartition(topics.state, partition), clock()) if is_scheduled else (),
         workers=(workers or await active_workers(log, commands, clock=clock)) if is_scheduled else None,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))
+
+
+async def _rests(log: Log, state: TopicPartition, now: Instant) -> list[Rest]:
+    try:
+        return await find_rests(log, [state], now)
+    except LogError:  # the other reasons need no right on that topic
+        return []
 
 
 async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineState:

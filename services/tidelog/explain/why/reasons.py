@@ -21,6 +21,7 @@ from tidelog.explain.why.waits import (
 )
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
+from tidelog.inspection.rests import Rest
 from tidelog.inspection.transactions import TRANSACTION_ADVICE, describe_open
 from tidelog.util.formatting import ago, at, first_few, optional, plural, span, when
 from tidelog.util.shell import plain, suggest
@@ -59,6 +60,7 @@ class Evidence:
         lag: the events that Postgres does not have yet; None if it has them all.
         workers: the partition's active workers; None if they do not matter.
         held: the open transactions that can hold the job back.
+        rests: the workers that rest in the job's partition.
     """
 
     now: Instant
@@ -69,6 +71,7 @@ class Evidence:
     engine: EngineState
     workers: ActiveWorkers | None
     held: Sequence[OpenTransaction] = ()
+    rests: Sequence[Rest] = ()
 
 
 def explain(snapshot: Evidence) -> list[Reason]:
@@ -133,6 +136,8 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         yield _limit_reached(snapshot, queue)
     if is_due and queue is not None:
         yield from _limited(snapshot, job, queue)
+    if is_due:
+        yield from _resting(snapshot, job)
     # Behind a transaction, the workers look absent or busy.
     without_worker = [] if snapshot.held else list(_without_worker(snapshot, job))
     yield from without_worker
@@ -283,6 +288,17 @@ def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
             f"No worker has claimed jobs from queue {queue} in the last {ACTIVE_SECONDS} s.{active} Start "
             f"one: {suggest('worker', 'MODULE:APP', queues=queue)}.",
             {"queue": queue, "within_seconds": ACTIVE_SECONDS, "other_workers": list(others)},
+        )
+
+
+def _resting(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    own = [each for each in snapshot.rests if (each.queue, each.job_type) == (job.queue, job.wire_name)]
+    if workers := sorted(each.worker_id for each in own):
+        yield Reason(
+            ReasonCode.WORKERS_REST,
+            f"These workers have only failed jobs of this type, so they leave them to the others: "
+            f"{first_few(workers)}. Read their logs for the cause.",
+            {"queue": job.queue, "workers": list(workers)},
         )
 
 

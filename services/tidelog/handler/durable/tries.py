@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from tidelog.client.read_scope import timeout_without_waits
+from tidelog.client.read_scope import timeout_without_waits, working
 from tidelog.handler.django_connections import ending_atomic, uses_django
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.errors import StepFailed
@@ -230,7 +230,10 @@ class StepOperation(StrictOperation):
     def _encode(self, value: object) -> JsonBytes:
         return self.records.encode(self.name, self._returns, value)
 
-    async def _try(self) -> object:
+    def _try(self) -> Awaitable[object]:
+        return self._run_function() if self.attempt.host.timeout is None else working(self._run_function())
+
+    async def _run_function(self) -> object:
         value = self._call() if self.is_async else await self.attempt.host.call_in_thread(self._call)
         if type(value) is not CoroutineType and not inspect.isawaitable(value):
             return value

@@ -355,14 +355,14 @@ class KafkaAdmin:
 
     async def _create(self, specs: Sequence[TopicSpec]) -> list[str]:
         factor, min_insync = await self._choose_replication(specs)
-        configs = {spec: topic_configs(spec, min_insync) for spec in specs}
+        configs = {spec: topic_configs(spec, factor, min_insync) for spec in specs}
         # Validate first, so that a policy does not leave an installation with only some of its topics.
         results = await self._request_topics(configs, factor, validate_only=True)
         refused = [spec for spec in specs if results[spec.name].code in _REFUSED]
         fitted = {spec: await self._fit_retention(spec, factor, min_insync) for spec in refused}
         for spec, seconds in fitted.items():
             if seconds != spec.retention_seconds:
-                configs[spec] = topic_configs(replace(spec, retention_seconds=seconds), min_insync)
+                configs[spec] = topic_configs(replace(spec, retention_seconds=seconds), factor, min_insync)
                 logger.warning(
                     "%s refuses to keep the records of %s %s, so they are kept %s.",
                     *(self._connection.address, spec.name, _period(spec.retention_seconds), _period(seconds)),
@@ -381,7 +381,7 @@ class KafkaAdmin:
         """The first of a topic's retentions that the cluster accepts. Raises `LogError`."""
         results: list[_Result] = []
         for seconds in dict.fromkeys((spec.retention_seconds, *spec.fallback_retentions)):
-            wanted = topic_configs(replace(spec, retention_seconds=seconds), min_insync)
+            wanted = topic_configs(replace(spec, retention_seconds=seconds), factor, min_insync)
             for configs in self._required(wanted), wanted:  # a policy may forbid settings, or demand them
                 results += (await self._request_topics({spec: configs}, factor, validate_only=True)).values()
                 if results[-1].code not in _REFUSED:

@@ -21,7 +21,15 @@ from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connect
 from tidelog.log.kafka.contact import GroupContact
 from tidelog.log.kafka.patches.consumer import heed_group_refusals, rejoin_group, restart_group_tasks
 from tidelog.log.kafka.patches.lifecycle import broker_client
-from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
+from tidelog.log.port import (
+    MAX_NOTE_BYTES,
+    NO_NOTES,
+    REPORT_SECONDS,
+    Copies,
+    Duties,
+    LogError,
+    TopicPartition,
+)
 from tidelog.util.clock import cancel_and_wait
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
@@ -32,8 +40,6 @@ _REBALANCE_TIMEOUT_MS = 10_000
 _HUNG_SECONDS = 60.0
 """A member leaves the group if its caller's event loop hangs for this long."""
 _POLL_SECONDS = 1.0
-_REPORT_SECONDS = 5.0
-"""The interval between commits for `report_offsets`. Kafka's own consumers commit as often."""
 _METADATA_MS = 2_000
 """How old the group leader's metadata may be. A broker that has just started reports no topics for a moment.
 A leader that sees this assigns no partitions until it reloads the metadata."""
@@ -149,7 +155,7 @@ class KafkaMember(SignalledMember):
         """Commit the offsets periodically, even if unchanged, or Burrow would report the group as stopped."""
         has_warned = False
         while True:
-            await asyncio.sleep(_REPORT_SECONDS)
+            await asyncio.sleep(REPORT_SECONDS)
             own = {tp.partition: offset for tp, offset in offsets().items() if tp.topic == self._topic}
             try:
                 await self.commit(own, timeout=REQUEST_SECONDS)

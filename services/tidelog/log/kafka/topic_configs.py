@@ -16,6 +16,7 @@ _LONGEST_SEGMENT_MS: Final = 7 * 86_400_000
 CLEANUP: Final = "cleanup.policy"
 RETENTION: Final = "retention.ms"
 MIN_INSYNC: Final = "min.insync.replicas"
+FLUSH: Final = "flush.messages"
 _MAX_BYTES: Final = "max.message.bytes"
 _RETENTION_BYTES: Final = "retention.bytes"
 _TOMBSTONES: Final = "delete.retention.ms"
@@ -25,6 +26,7 @@ DESCRIBED: Final = (
     CLEANUP,
     RETENTION,
     MIN_INSYNC,
+    FLUSH,
     _MAX_BYTES,
     _RETENTION_BYTES,
     _TOMBSTONES,
@@ -44,7 +46,7 @@ class PartitionMetadata(TypedDict):
     isr: Sequence[int]
 
 
-def topic_configs(spec: TopicSpec, min_insync: int) -> dict[str, str]:
+def topic_configs(spec: TopicSpec, factor: int, min_insync: int) -> dict[str, str]:
     """The settings of a new topic. Whatever could lose records is set, since clusters differ in defaults."""
     configs = {
         CLEANUP: spec.cleanup.value,
@@ -52,6 +54,8 @@ def topic_configs(spec: TopicSpec, min_insync: int) -> dict[str, str]:
         _UNCLEAN: "false",
         _MAX_BYTES: str(MAX_MESSAGE_BYTES),
     }
+    if factor == 1:  # no other broker has the record, so only the disk keeps it in a power failure
+        configs[FLUSH] = "1"
     if spec.cleanup is Cleanup.COMPACT:
         configs[_TOMBSTONES] = str(round(TOMBSTONE_SECONDS * 1_000))
         # The active segment is never compacted, and a takeover reads all of it. The default is 1 GiB.
@@ -100,6 +104,7 @@ def describe_topic(
             missing_copies=select(lambda part: len(part["isr"]) < len(part["replicas"])),
             takes_largest=(number(_MAX_BYTES) or MAX_MESSAGE_BYTES) >= MAX_MESSAGE_BYTES,
             allows_unclean_election=configs.get(_UNCLEAN, "").lower() == "true",
+            flush_messages=number(FLUSH),
         ),
         retention_bytes=number(_RETENTION_BYTES),
         tombstone_seconds=seconds(_TOMBSTONES),

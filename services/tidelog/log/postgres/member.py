@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -14,11 +14,20 @@ from uuid import uuid4
 import msgspec
 
 from tidelog.log.adapter import SignalledMember
-from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, LogUnavailable
+from tidelog.log.port import (
+    MAX_NOTE_BYTES,
+    NO_NOTES,
+    REPORT_SECONDS,
+    Copies,
+    Duties,
+    LogError,
+    LogUnavailable,
+    TopicPartition,
+)
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
 from tidelog.log.postgres.topics import Topic
 from tidelog.log.standbys import share_out
-from tidelog.util.clock import Reminder, pause
+from tidelog.util.clock import Reminder, cancel_and_wait, pause
 from tidelog_events.bounds import cut_text
 
 if TYPE_CHECKING:
@@ -46,6 +55,15 @@ _LIVING_WITH_COPIES: Final = "SELECT * FROM tidelog_log.living_copies($1)"
 _KNOWS_COPIES: Final = "SELECT to_regproc('tidelog_log.renew_copies') IS NOT NULL"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
+_REPORT: Final = """
+INSERT INTO tidelog_log.reported_offsets (partition_id, group_name, next_offset)
+SELECT p.id, g.name, r.next_offset
+FROM unnest($2::text[], $3::integer[], $4::bigint[]) r (topic, partition, next_offset)
+JOIN tidelog_log.topics t ON t.name = r.topic
+JOIN tidelog_log.partitions p ON p.topic_id = t.id AND p.partition = r.partition
+JOIN tidelog_log.groups g ON g.id = $1, set_config('synchronous_commit', 'off', true) ORDER BY p.id
+ON CONFLICT (partition_id, group_name) DO UPDATE SET next_offset = excluded.next_offset
+"""
 _REMOVE: Final = "DELETE FROM tidelog_log.members WHERE starts_with(member, $1) RETURNING group_id"
 
 
@@ -101,6 +119,7 @@ class PostgresMember(SignalledMember):
         self._assigned: frozenset[int] = frozenset()
         self._wake = asyncio.Event()
         self._beating: asyncio.Task[None] | None = None
+        self._reporting: asyncio.Task[None] | None = None
         self._is_closed = False
         self._has_declined = False
         self._copies = copies
@@ -156,14 +175,29 @@ class PostgresMember(SignalledMember):
             self._has_declined = bool(partitions)
             self._wake.set()
 
+    def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
+        self._reporting = asyncio.create_task(self._report(offsets), name="tidelog offsets")
+
+    async def _report(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
+        reported: Mapping[TopicPartition, int] = {}
+        while True:
+            await asyncio.sleep(REPORT_SECONDS)
+            current = offsets()
+            moved = [(*tp, offset) for tp, offset in current.items() if reported.get(tp) != offset]
+            try:
+                if moved:
+                    await self._session.fetch(_REPORT, self._group_id, *map(list, zip(*moved, strict=True)))
+                reported = current
+            except LogError as error:
+                # The role reports an outage, and `doctor` a retention that is held back.
+                logger.debug("The offsets of a group were not reported: %s", error)
+
     async def close(self) -> None:
         if self._is_closed:
             return
         self._is_closed = True
         self._session.unsubscribe([group_channel(self._group_id)], self._hear)
-        if self._beating is not None:
-            self._beating.cancel()
-            await asyncio.wait([self._beating])
+        await cancel_and_wait(self._beating, self._reporting)
         try:
             await self._session.run(self._assign, timeout=_LEAVE_SECONDS)
         except LogError as error:

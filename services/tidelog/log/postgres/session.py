@@ -20,16 +20,17 @@ import asyncpg
 
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogOutdated, LogUnavailable, OutcomeUnknown
+from tidelog.log.postgres.standby import SESSION_SETTINGS, CancelledWaits
 from tidelog.log.traffic import SilenceTimeout, Traffic
 from tidelog.util.clock import Backoff
 from tidelog_postgres.address import PostgresAddress
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
 from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
 from tidelog_postgres.embedded import EmbeddedPostgres
-from tidelog_postgres.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
+from tidelog_postgres.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError, no_free_connection
 from tidelog_postgres.jit import without_jit
 from tidelog_postgres.migration import Schema, upgrade
-from tidelog_postgres.small_pools import SMALL_POOL_CONNECTIONS, SMALL_POOL_IDLE_SECONDS, limiter_for_new_pool
+from tidelog_postgres.small_pools import SMALL_POOL_CONNECTIONS, SMALL_POOL_IDLE_SECONDS, StatementLimiter
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -44,10 +45,7 @@ _AGAIN: Final = "again"
 """A notification that also stands for transactions that may commit later: see `notify_at_commit`."""
 STATEMENT_SECONDS: Final = 10.0
 _PREPARE_SECONDS: Final = 60.0
-_MAX_CONNECTIONS: Final = 8
-_CONNECTIONS_OF_MANY: Final = 5
-"""Many readers poll at the same moments, and so keep all connections in use even while they are idle."""
-_IDLE_SECONDS: Final = 20.0
+_LOOKUP_SECONDS: Final = 5.0
 _FULL_SECONDS: Final = 5.0
 _CLOSE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 5.0
@@ -141,10 +139,12 @@ class Session:
         self.traffic = Traffic()
         self._purpose = purpose
         self._connector = connector
-        self._limiter = limiter_for_new_pool(permits=1)
-        self._size = _MAX_CONNECTIONS
-        if self._limiter is not None:  # the listener is one of the connections of a small pool
-            self._size = SMALL_POOL_CONNECTIONS if listener is None else SMALL_POOL_CONNECTIONS - 1
+        self._cancelled_waits = CancelledWaits()
+        if listener is not None:
+            self._cancelled_waits.watch(listener)
+        self._limiter = StatementLimiter(permits=1)
+        self._size = SMALL_POOL_CONNECTIONS if listener is None else SMALL_POOL_CONNECTIONS - 1
+        """How many connections it may have beside the listener."""
         self._places = asyncio.Semaphore(self._size)
         self._has_many_readers = False
         self._listener_is_taken = False
@@ -186,7 +186,9 @@ class Session:
             LogError: its settings do not suit the log.
         """
         try:
-            connector = Connector(PostgresAddress.resolve(dsn), timeout=STATEMENT_SECONDS)
+            connector = Connector(
+                PostgresAddress.resolve(dsn), timeout=STATEMENT_SECONDS, session_settings=SESSION_SETTINGS
+            )
         except InvalidAddress as error:
             raise LogError(str(error)) from None
         address = connector.address.shown
@@ -242,6 +244,11 @@ class Session:
     def is_embedded(self) -> bool:
         """Whether the server is the embedded one."""
         return self._server is not None
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether the server is behind a connection pooler."""
+        return self._connector.server is not None and self._connector.server.is_pooled
 
     @property
     def poll_seconds(self) -> float:
@@ -312,10 +319,9 @@ class Session:
         Raises:
             LogUnavailable: it was rolled back, or did not begin. A retry may help.
             LogError: Postgres rejected it, and it was rolled back.
-            OutcomeUnknown: the connection was lost, or was silent for `timeout` seconds.
+            OutcomeUnknown: the connection was lost, or was silent for `timeout` seconds. Or Postgres has
+                stopped waiting for its synchronous standby.
         """
-        if self._limiter is None:
-            return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
         async with self._limiter.permit():
             if self._listener_is_taken or not self._has_listener:
                 return await self._run_on(self._choose_listener(is_short=is_short), work, timeout)
@@ -343,13 +349,14 @@ class Session:
                 has_begun = True
                 try:
                     with self._connector.watching():
-                        return await work(connection)
+                        result = await work(connection)
                 except BaseException as error:
                     if isinstance(error, CLOSED_ERRORS) and connection.is_closed():
                         raise ConnectionResetError("the connection was lost") from error
                     self._close_if_unfit(connection, error)
                     raise
                 finally:
+                    lacks_standby = self._cancelled_waits.take(connection)
                     if listener is None:
                         self._put_back(connection)
         except ERRORS as error:
@@ -362,6 +369,12 @@ class Session:
                 self._full_until = time.monotonic() + _FULL_SECONDS
                 return await self._run_on(self._choose_listener(is_short=False), work, timeout)
             raise _unavailable(self.address, self._purpose, error, timeout) from error
+        if lacks_standby:
+            raise OutcomeUnknown(
+                f"Postgres at {self.address} has committed, but its wait for the synchronous standby was"
+                " cancelled, so a failover may lose the commit. Check that the standby runs."
+            )
+        return result
 
     def _close_if_unfit(self, connection: Connection, error: BaseException) -> None:
         """After an error, keep a connection only if the server has rejected just that one statement."""
@@ -386,14 +399,21 @@ class Session:
         return OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}")
 
     def expect_many_readers(self) -> None:
-        """Use fewer connections, and hold none for long. Call this while no statement runs."""
-        self._has_many_readers, self._size = True, min(self._size, _CONNECTIONS_OF_MANY)
-        self._places = asyncio.Semaphore(self._size)
+        """Hold no connection for long."""
+        self._has_many_readers = True
+
+    async def follow_primary(self) -> None:
+        """See `Log.follow_primary`."""
+        self.check_open()
+        try:
+            async with asyncio.timeout(_LOOKUP_SECONDS):
+                await self._connector.follow_primary()
+        except ERRORS as error:
+            raise _unavailable(self.address, self._purpose, error, _LOOKUP_SECONDS) from error
 
     def hurry(self) -> None:
-        """Use all connections for a moment, even if the pool is small."""
-        if self._limiter is not None:
-            self._limiter.hurry()
+        """Use all connections for a moment."""
+        self._limiter.hurry()
 
     def check_open(self) -> None:
         """Raise `LogUnavailable` after `close`."""
@@ -423,8 +443,13 @@ class Session:
             if await self._is_usable(connection):
                 self._connections.add(connection)
                 return connection
-        connection = await self._connector.connect()
+        connection = await self._connect()
         self._connections.add(connection)
+        return connection
+
+    async def _connect(self) -> Connection:
+        connection = await self._connector.connect()
+        self._cancelled_waits.watch(connection)
         return connection
 
     async def _is_usable(self, connection: Connection) -> bool:
@@ -450,8 +475,7 @@ class Session:
         del self._free[: self._unused]
         self._unused = len(self._free)
         loop = asyncio.get_running_loop()
-        seconds = SMALL_POOL_IDLE_SECONDS if self._limiter else _IDLE_SECONDS
-        self._closing = loop.call_later(seconds, self._close_unused) if self._free else None
+        self._closing = loop.call_later(SMALL_POOL_IDLE_SECONDS, self._close_unused) if self._free else None
 
     # Notifications
 
@@ -516,7 +540,7 @@ class Session:
                 if connection is None:
                     if self._server is not None:
                         await self._server.ensure_running()
-                    connection = await self._connector.connect()
+                    connection = await self._connect()
                 await self._serve(connection)
             except (*ERRORS, EmbeddedPostgresError) as error:
                 reason = _unavailable(self.address, self._purpose, error, STATEMENT_SECONDS)
@@ -643,6 +667,8 @@ def _unavailable(address: str, purpose: Purpose, error: Exception, timeout: floa
             f"Postgres at {address} is a standby, or read-only. Tidelog continues when this address leads to"
             " the primary."
         )
+    if isinstance(error, asyncpg.TooManyConnectionsError):
+        return LogUnavailable(f"{no_free_connection(address, error)}.")
     if isinstance(error, asyncpg.DiskFullError):
         return LogUnavailable(
             f"The disk of Postgres at {address} is full ({error}). Make room on it. Tidelog then continues."

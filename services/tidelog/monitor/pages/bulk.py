@@ -14,11 +14,21 @@ from dataclasses import dataclass, replace
 from itertools import starmap
 from typing import TYPE_CHECKING, Final
 
+from msgspec import structs
 from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand, ProjectionBehind
-from tidelog.client.lists.bulk_actions import ACTIONS, CANCEL, RERUN, BulkAction, BulkResult, narrow
+from tidelog.client.lists.bulk_actions import (
+    ACTIONS,
+    CANCEL,
+    PURGE,
+    RERUN,
+    BulkAction,
+    BulkResult,
+    check_key_was_kept,
+    narrow,
+)
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
@@ -280,6 +290,8 @@ async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Com
         left.update(each for each in wave if not left.isdisjoint(waiters.get(each, ())))
         sent = [each for each in wave if each in commands and each not in left]
         received = await asyncio.gather(*(client.execute(commands[each]) for each in sent))
+        for reply in received:
+            check_key_was_kept(reply)
         results |= {each: reply.result for each, reply in zip(sent, received, strict=True)}
         newest |= {
             reply.partition: reply.sequence for reply in sorted(received, key=lambda reply: reply.sequence)
@@ -290,6 +302,14 @@ async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Com
         left.update(each for each in sent if results[each] is Result.CHANGED)
     await asyncio.gather(*starmap(page.connections.catch_up, newest.items()))
     return list(results.values())
+
+
+async def _keep_keys(page: Page, purges: dict[JobId, Command]) -> None:
+    """Let the purges of ticked jobs keep the same keys as a purge by filter."""
+    projection = await page.connections.projection()
+    for job in await projection.among(JobFilter(), purges):
+        if PURGE.keeps_key(job):
+            purges[job.job_id] = structs.replace(purges[job.job_id], keep_key=True)
 
 
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
@@ -313,6 +333,8 @@ async def run_for_ticked(page: Page) -> Response:
             commands[JobId(job_id)] = await prepare_rerun(page.connections, page.visit.access, job_id)
         except InvalidCommand:
             impossible += 1
+    if bulk is PURGE:
+        await _keep_keys(page, commands)
     spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
     results = Counter(await _send_in_order(page, bulk, commands))

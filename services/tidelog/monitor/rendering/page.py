@@ -24,7 +24,6 @@ from tidelog.monitor.security.access import Scope
 from tidelog.monitor.security.error_texts import visible_errors
 from tidelog.monitor.security.gate import (
     API,
-    address_of,
     cookie_name,
     escape_dots,
     is_own_address,
@@ -420,13 +419,7 @@ def _stream(request: Request, handler: PageHandler, template: str, interval: flo
         found = await handler(page)
         return "" if isinstance(found, Response) else await page.render_with_lag(template, found)
 
-    events = live.stream(
-        (page.here(), access.grants),
-        access.owner if access.is_signed_in else address_of(request),
-        render,
-        page.finish,
-        interval=interval,
-    )
+    events = live.stream((page.here(), access.grants), access.owner, render, page.finish, interval=interval)
     return EventStream(request, events)
 
 

@@ -17,7 +17,7 @@ from starlette.requests import Request
 
 from tidelog.monitor.metrics import RequestMetrics
 from tidelog.monitor.problems import Problem, problem_of
-from tidelog.monitor.security.access import ALL, NOTHING, VIEW, Access, AccessFile, AccessRules, Scope
+from tidelog.monitor.security.access import ALL, NOTHING, Access, AccessFile, AccessRules, Scope
 from tidelog.monitor.security.limits import (
     MAX_FORM_BYTES,
     FailedSignIns,
@@ -27,7 +27,7 @@ from tidelog.monitor.security.limits import (
     read_body,
     replay,
 )
-from tidelog.monitor.security.proxies import has_proxy_headers, has_proxy_settings, last_value, only_value
+from tidelog.monitor.security.proxies import last_value, only_value
 from tidelog.monitor.security.signing import Signer
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ Authorize: TypeAlias = Callable[[Request], Awaitable[Access | None] | Access | N
 API: Final = "/api/"
 CALLER: Final = "tidelog.caller"
 """The key in the ASGI scope for the `Access` of the user, if `tools.py` sends the request in-process."""
-LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
+_LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 _UNUSABLE: Final = "The access file of the monitor is invalid or gone, so it accepts nobody. See its log."
 _PROBES: Final = frozenset({"/healthz", "/readyz"})
 """Orchestrators ask for these by address, not by name."""
@@ -101,11 +101,6 @@ def visit_of(request: Request) -> Visit:
     return visit
 
 
-def allows_anonymous(settings: Settings, *, is_local: bool) -> bool:
-    """Whether users of this machine have `view` without signing in. Behind a proxy, everybody would."""
-    return is_local and settings.monitor_anonymous and not has_proxy_settings(settings)
-
-
 class Gate:
     """ASGI middleware around the whole monitor. Puts a `Visit` into the scope of each request."""
 
@@ -118,7 +113,6 @@ class Gate:
         sessions: Sessions,
         authorize: Authorize | None,
         jwt_verifier: JwtVerifier | None,
-        is_local: bool,
         error_response: Callable[[Request, Problem], Response],
     ) -> None:
         self._app = app
@@ -126,8 +120,7 @@ class Gate:
         self._file = access_file
         self._authorize = authorize
         self._sessions = sessions
-        self._is_open = allows_anonymous(settings, is_local=is_local)
-        self._hosts = {*settings.monitor_hosts, *(LOCAL_HOSTS if is_local else ())}
+        self._hosts = {*settings.monitor_hosts, *_LOCAL_HOSTS} if settings.monitor_hosts else set()
         self._error_response = error_response
         self._proxies = [ip_network(text) for text in settings.monitor_trusted_proxies]
         self._failures = FailedSignIns()
@@ -140,7 +133,10 @@ class Gate:
             else:
                 await self._app(scope, receive, send)
             return
-        scope = dict(scope)
+        received, scope = scope, dict(scope)
+        if scope["path"].endswith("/sign-in"):
+            # The server's access log shows the query, and the code of a link stays valid if Postgres is down.
+            received["query_string"] = b""
         is_head = scope["method"] == "HEAD"
         if is_head:  # the same as GET without the body
             scope["method"] = "GET"
@@ -205,7 +201,7 @@ class Gate:
         return any(peer in network for network in self._proxies)
 
     def _check_host(self, request: Request) -> None:
-        """Reject names that other web sites can point to this address (DNS rebinding)."""
+        """Reject other names than those of `monitor_hosts`, if that is set."""
         if self._hosts and path_of(request) not in _PROBES and _host(request) not in self._hosts:
             raise Problem(
                 421,
@@ -224,10 +220,7 @@ class Gate:
             self._check_host(request)
             found = await self._signed_in(request, rules)
         if found is None:
-            is_open = (
-                self._is_open and _host(request) in LOCAL_HOSTS and not has_proxy_headers(request.headers)
-            )
-            found = Access("anonymous", VIEW if is_open else NOTHING, is_signed_in=False)
+            found = Access("anonymous", NOTHING, is_signed_in=False)
         if self._settings.monitor_sensitive:
             return found
         return replace(found, grants=found.grants.without(Scope.SENSITIVE), sees_messages=False)

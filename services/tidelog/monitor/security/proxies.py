@@ -1,53 +1,13 @@
-"""Proxies in front of the monitor: signs that there is one, and the values of its headers."""
+"""Reads the headers that proxies in front of the monitor add."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from tidelog.monitor.problems import Problem
 
 if TYPE_CHECKING:
     from starlette.datastructures import Headers
-
-    from tidelog.settings import Settings
-
-_PROXY_HEADERS: Final = (
-    "cdn-loop",
-    "cf-",
-    "client-ip",
-    "fastly-",
-    "fly-",
-    "forwarded",
-    "remote-user",
-    "tailscale-",
-    "true-client-ip",
-    "via",
-    "x-amzn-",
-    "x-auth-request-",
-    "x-client-ip",
-    "x-cluster-client-ip",
-    "x-envoy-",
-    "x-forwarded",
-    "x-original-",
-    "x-real-",
-    "x-scheme",
-)
-"""The prefixes of headers that proxies add, and that browsers do not send."""
-
-
-def has_proxy_settings(settings: Settings) -> bool:
-    """Whether a setting says that users come through a proxy."""
-    return bool(
-        settings.monitor_trusted_proxies
-        or settings.monitor_hosts
-        or settings.monitor_prefix
-        or settings.monitor_user_header
-    )
-
-
-def has_proxy_headers(headers: Headers) -> bool:
-    """Whether a request has passed a proxy. One that adds no header cannot be recognised."""
-    return any(name.lower().startswith(_PROXY_HEADERS) for name in headers)
 
 
 def last_value(headers: Headers, name: str) -> str:

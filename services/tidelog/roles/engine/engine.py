@@ -178,6 +178,13 @@ class Engine:
         offsets = [processor.next_offsets for processor in processors if processor is not None]
         return dict(chain.from_iterable(each.items() for each in offsets))
 
+    def _offsets_to_report(self) -> dict[TopicPartition, int]:
+        """Kafka's tools show a lag by these offsets. In Postgres they bound the retention instead."""
+        if self.log.is_shared:
+            return self.next_offsets
+        processors = [served.processor for served in self._served.values() if served.processor is not None]
+        return {tp: offset for each in processors for tp, offset in each.needed_offsets.items()}
+
     @property
     def partitions(self) -> int:
         """How many partitions the installation has; 0 until the engine runs."""
@@ -209,7 +216,7 @@ class Engine:
         )
         member = self._member = await self._join()
         try:
-            member.report_offsets(lambda: self.next_offsets)
+            member.report_offsets(self._offsets_to_report)
             while not stop.is_set():
                 await self._poll(member)
                 now = time.monotonic()

@@ -25,7 +25,7 @@ from tidelog.core.changelog import (
 )
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
-from tidelog.inspection.lost_ends import REPORTED_FOR, InputNotes, LostInput, check_ends, lost_from
+from tidelog.inspection.lost_ends import InputNotes, LostInput, check_ends, lost_from
 from tidelog.inspection.origin import (
     check_origin,
     current_origin,
@@ -47,23 +47,20 @@ from tidelog_events.transitions import JobEvent
 
 logger = logging.getLogger("tidelog.engine")
 
-_LOST_COMMANDS = (
-    "Up to %d commands are lost: enqueue missing jobs again. If engines may be down for so long, raise the"
-    " topic's retention.ms."
-)
+_EXPIRED_INPUT = "%s[%d]: retention deleted offsets %d to %d before an engine read them. Up to %d %s are lost"
+_RAISE_RETENTION = "If engines may be down for so long, raise the topic's retention.ms."
 _AFTER_LINKS = (
     "Jobs may wait forever for a parent in another partition. Look through `tidelog jobs --state"
     " AwaitingParent`, cancel jobs whose parents have ended, and enqueue them again."
 )
-_LOST_LINKS = f"Up to %d messages between partitions are lost. {_AFTER_LINKS}"
-_LOST_EVENTS = (
-    "%s[%d]: %d events are missing that an engine wrote before it was killed. Jobs that were enqueued then"
-    " may be lost: enqueue them again. If retention has deleted these events while no engine was running,"
-    " raise the topic's retention.ms."
+_LOST_EVENTS = "%s[%d]: %d events are missing that an engine wrote before it was killed"
+_AFTER_EVENTS = (
+    "Jobs that were enqueued then may be lost: enqueue them again. If retention has deleted these events"
+    " while no engine was running, raise the topic's retention.ms."
 )
 _REPLACED_INPUT = (
     "%s[%d] was deleted and created again, so the engine reads it from its start. What the old topic had from"
-    " offset %d on is lost. %s"
+    " offset %d on is lost"
 )
 _LOST_END = (
     "%s[%d] has lost its end, from offset %d on. The records before offset %d had taken effect. Later ones"
@@ -75,10 +72,8 @@ _ORPHANS = (
     " set pauses, limits and schedules again."
 )
 _AFTER_COMMANDS = "Enqueue missing jobs again."
-_REPLACED_EVENTS = (
-    "%s[%d] was deleted and created again. Jobs continue, but their history is lost. Run `tidelog rebuild`,"
-    " and `tidelog observers seek NAME beginning` for each observer."
-)
+_REPLACED_EVENTS = "%s[%d] was deleted and created again. Jobs continue, but their history is lost"
+_AFTER_HISTORY = "Run `tidelog rebuild`, and `tidelog observers seek NAME beginning` for each observer."
 
 _KNOWN_TERMS = 6
 """How many earlier terms a position names. A store from an even earlier term is not used. A standby's copy
@@ -173,9 +168,12 @@ async def take_over(
         if origin is not None:
             await _check_state(log, topics, reader, position, origin)
             notes = (await check_ends(log, topics, [partition]))[partition]
+            saved = None if position is None else origin_in(position)
+            if saved is not None and is_another(saved.transitions, origin.transitions):
+                _report_loss(notes, _REPLACED_EVENTS % reader.transitions, _AFTER_HISTORY)
         events, lost = await reader.deferred_events(position)
         if lost:
-            logger.error(_LOST_EVENTS, *reader.transitions, lost)
+            _report_loss(notes, _LOST_EVENTS % (*reader.transitions, lost), _AFTER_EVENTS)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
         async with replica.cpu.to_restore(replica.backlog + len(events)):
             restored = await in_thread(_restore, store, events, partition, partitions, retention)
@@ -194,6 +192,12 @@ async def take_over(
         _report_orphans(state, partitions)
     marks = InputMarks(positions.last_command), InputMarks(positions.last_link)
     return Term(writer, store, state, positions, watch, notes, *marks)
+
+
+def _report_loss(notes: InputNotes, what: str, advice: str) -> None:
+    """Log a loss of records, and note it for `tidelog doctor`."""
+    logger.error("%s. %s", what, advice)
+    notes.add_loss(LostInput(int(wall_clock()), what, advice))
 
 
 def _report_orphans(state: PartitionState, partitions: int) -> None:
@@ -235,10 +239,7 @@ async def _check_state(
         if await newest_records(log, [reader.transitions], timeout=_SEARCH_SECONDS):
             raise state_lost(topics, reader.state.partition)
         return
-    saved = origin_in(position)
-    check_origin(saved, origin, topics)
-    if saved is not None and is_another(saved.transitions, origin.transitions):
-        logger.error(_REPLACED_EVENTS, *reader.transitions)
+    check_origin(origin_in(position), origin, topics)
 
 
 async def _next_positions(
@@ -250,20 +251,17 @@ async def _next_positions(
     if saved is None:
         return InputPositions(await log.start_offset(commands), await log.start_offset(links), origin=origin)
     known, found = ids_by_topic(saved.origin, topics), ids_by_topic(origin, topics)
-    now = int(wall_clock())
-    notes.losses = [loss for loss in notes.losses if now - loss.at < REPORTED_FOR]
 
     async def new_from(source: TopicPartition, offset: int, advice: str) -> int | None:
         """The offset from which an input has other records than those that were read, if there is one."""
         if origin is None:
             return None
         if await is_replaced(log, source, offset, known=known.get(source.topic), found=found[source.topic]):
-            logger.error(_REPLACED_INPUT, *source, offset, advice)
+            _report_loss(notes, _REPLACED_INPUT % (*source, offset), advice)
             notes.epochs.pop(source.topic, None)
             return 0
         if (first := await lost_from(log, topics, source, saved, notes)) is not None:
-            notes.losses.append(LostInput(now, _LOST_END % (*source, first, offset), advice))
-            logger.error("%s. %s", notes.losses[-1].what, advice)
+            _report_loss(notes, _LOST_END % (*source, first, offset), advice)
         return first
 
     positions = replace(saved, origin=origin)
@@ -275,28 +273,23 @@ async def _next_positions(
             state.remote_dependents.changed[key] = None
     if (first := await new_from(links, saved.links, _AFTER_LINKS)) is not None:
         positions.links, positions.last_link = first, None
-    next_command = await _next_offset(log, commands, positions.commands, _LOST_COMMANDS)
+    next_command = await _next_offset(log, commands, positions.commands, notes, "commands", _AFTER_COMMANDS)
     if next_command != positions.commands:
         positions.commands, positions.decided = next_command, 0
-    positions.links = await _next_offset(log, links, positions.links, _LOST_LINKS)
+    positions.links = await _next_offset(log, links, positions.links, notes, "messages", _AFTER_LINKS)
     return positions
 
 
-async def _next_offset(log: Log, source: TopicPartition, saved: int, advice: str) -> int:
+async def _next_offset(
+    log: Log, source: TopicPartition, saved: int, notes: InputNotes, noun: str, advice: str
+) -> int:
     """The offset to continue at: the saved one, or the start of the log if that is higher.
 
     If it is higher, retention has deleted records that no engine has read. Some may belong to aborted
     transactions, so the error says "up to".
     """
     start = await log.start_offset(source)
-    if saved >= start:
-        return saved
-    logger.error(
-        "%s[%d]: retention deleted offsets %d to %d before an engine read them. " + advice,
-        source.topic,
-        source.partition,
-        saved,
-        start - 1,
-        start - saved,
-    )
-    return start
+    if saved < start:
+        what = _EXPIRED_INPUT % (*source, saved, start - 1, start - saved, noun)
+        _report_loss(notes, what, f"{advice} {_RAISE_RETENTION}")
+    return max(saved, start)

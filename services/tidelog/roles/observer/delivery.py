@@ -111,26 +111,26 @@ class Deliveries:
             if reads.interruption is not None:  # the next owner of the partition gets the event
                 break
             self.counters.failed_tries += 1
-            key = context.idempotency_key
+            position = f"{context.partition}-{context.sequence}"
             if definition.retry.is_exhausted(tries):
                 _logger.error(
                     "Observer %s failed at event %s, try %d, and gives up on it. Fix the cause, then run "
                     "%s. Error: %s",
                     definition.observer_id,
-                    key,
+                    position,
                     tries,
                     suggest("observers redrive", definition.observer_id),
                     escape(failure.error),
                 )
                 return await self._give_up(record, event.sequence, failure, tries, stop, redrives)
-            on_failure(f"try {tries} of event {key} failed: {failure.error}")
+            on_failure(f"try {tries} of event {position} failed: {failure.error}")
             delay = definition.retry.delay_after(tries) / SECOND
             if isinstance(failure, Refusal):
                 delay = max(delay, failure.retry_after)
             _logger.warning(
                 "Observer %s failed at event %s, try %d; retrying in %g s. Error: %s",
                 definition.observer_id,
-                key,
+                position,
                 tries,
                 delay,
                 escape(failure.error),

@@ -16,14 +16,15 @@ from typing import Any, Final
 
 from tidelog.log.port import Log, LogUnavailable, Member, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
+from tidelog.observer.bookmarks import Bookmarks, followed_topic
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import OffsetNotInLog
+from tidelog.roles.observer.bookmarking import Bookmarker
 from tidelog.roles.observer.delivery import Deliveries, ObserverCounters
-from tidelog.roles.observer.expiry import ExpiryWatch
 from tidelog.roles.observer.handlers import Handlers, SharedLoop
-from tidelog.roles.observer.offsets import followed_topic
 from tidelog.roles.observer.partition import PartitionConsumer
 from tidelog.roles.observer.redrive import Redriver
+from tidelog.topics.groups import Halt
 from tidelog.util.clock import Backoff, Clock, wall_clock
 from tidelog.util.formatting import listed
 from tidelog.util.restarts import keep_running
@@ -91,8 +92,9 @@ class Observer:
         log: the connection, which other observers on this loop may use too.
         topics: the names of the installation's topics.
         definition: the declared observer.
-        starts: by partition, the offset at which it starts if none is committed.
+        starts: by partition, the offset at which it starts if it has neither a committed one nor a bookmark.
         shared: see `Handlers`.
+        application: the name of its application.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class Observer:
         clock: Clock = wall_clock,
         codec: ValueCodec = PLAIN,
         shared: SharedLoop | None = None,
+        application: str | None = None,
     ) -> None:
         self._log = log
         self._topics = topics
@@ -121,7 +124,8 @@ class Observer:
         self._reader: Reader | None = None
         self._reading: set[int] = set()
         self._watch: TopicWatch | None = None
-        self._expiry = ExpiryWatch(log, topics, self._observer_id)
+        self._bookmarks = Bookmarks(log, topics)
+        self._bookmarker = Bookmarker(log, topics, self._observer_id, application)
         self._backoff = Backoff()
         self._commit_due = 0.0
         self._alarm_due = 0.0
@@ -223,13 +227,9 @@ class Observer:
         # To keep the order of events, a revoked partition that comes back waits until its last try has ended.
         new = sorted(assigned - self._consumers.keys() - self._revoked.keys())
         committed = {partition: await member.committed(partition) for partition in new}
-        # A partition may have been added after the start offsets were chosen.
-        starts = {each: self._starts.get(each, 0) for each, offset in committed.items() if offset is None}
-        if starts:
-            await self._expiry.check(starts)
         for partition in new:
             if (offset := committed[partition]) is None:
-                offset = starts[partition]
+                offset = await self._start_of(partition)
                 first_starts.setdefault(offset, []).append(partition)
             await self._close_reader()
             consumer = self._consumers[partition] = PartitionConsumer(self._deliveries, partition, offset)
@@ -238,6 +238,14 @@ class Observer:
         if first_starts:
             where = "; ".join(f"{listed(each)} at offset {offset}" for offset, each in first_starts.items())
             _logger.info("Observer %s starts %s.", self._observer_id, where)
+
+    async def _start_of(self, partition: int) -> int:
+        """Where to begin in a partition without a committed offset."""
+        bookmark = await self._bookmarks.checked(self._observer_id)
+        if partition in bookmark.offsets:
+            return bookmark.offsets[partition]
+        declared = self._starts.get(partition, 0)  # the partition may have been added meanwhile
+        return min(declared, bookmark.next_offsets.get(partition, declared))
 
     async def _check_range(self, consumer: PartitionConsumer) -> None:
         """Stop the partition if its next offset is not in the log."""
@@ -268,7 +276,7 @@ class Observer:
             )
             for consumer in self._consumers.values():
                 if consumer.stopped is None:
-                    consumer.halt(error)
+                    consumer.halt(error, Halt.EXPIRED)
             return True
         return False
 
@@ -289,6 +297,7 @@ class Observer:
         active = [consumer for consumer in self._consumers.values() if consumer.stopped is None]
         if time.monotonic() >= self._commit_due:
             await self._commit(member)
+            await self._bookmarker.mark_if_due(self._committed())
         if {consumer.partition for consumer in active} != self._reading:
             await self._close_reader()
         if not active:
@@ -359,7 +368,6 @@ class Observer:
             is_first = consumer.committed is None
             if not is_first or await member.committed(consumer.partition) == progress.offset:
                 consumer.committed = progress
-        await self._expiry.mark(self._committed())
 
     def _committed(self) -> dict[int, int]:
         return {number: each.committed.offset for number, each in self._consumers.items() if each.committed}
@@ -376,7 +384,7 @@ class Observer:
             await asyncio.gather(*ending)
             await self._close_reader()
             await self._commit(member)
-            await self._expiry.mark(self._committed(), is_last=True)
+            await self._bookmarker.mark(self._committed())
         except LogUnavailable as error:
             _logger.warning(
                 "Observer %s stopped without its last commit, so some events will be delivered again: %s",

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final, Literal
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
 from tidelog.log.topics import Topics, is_another, letters_partition
-from tidelog.observer.bookmarks import Bookmark, write_bookmark
+from tidelog.observer.bookmarks import Bookmark, followed_topic, write_bookmark
 from tidelog.observer.errors import ObserverRunning, OffsetNotInLog
 from tidelog.observer.status import stopped_group
 from tidelog.topics.groups import (
@@ -21,6 +21,7 @@ from tidelog.topics.groups import (
     followed_topics,
     source_topic,
 )
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, from_datetime
 
 if TYPE_CHECKING:
@@ -44,22 +45,18 @@ async def start_offsets(log: Log, topic: str, start: Start) -> dict[int, int]:
     return {tp.partition: await log.offset_at(tp, from_datetime(start) / SECOND) for tp in tps}
 
 
-async def followed_topic(log: Log, topics: Topics, observer_id: str) -> tuple[str | None, str | None]:
-    """Two ids of the transitions topic: the one that an observer's offsets belong to, and the current one.
-
-    Kafka deletes a group's offsets with their topic, and the observer would then start anew and miss events.
-    So the first id is stored as a note on the redrive group's offset, which belongs to another topic. An
-    unknown id is None.
+async def note_first_starts(log: Log, topics: Topics, observer_ids: Collection[str]) -> None:
+    """Let those of these observers that have no offsets start here, if nothing earlier is noted for them.
 
     Raises:
-        LogUnavailable: the log does not respond.
+        LogError: the log does not respond, or this process lacks a right.
     """
-    present = (await log.topic_ids([topics.transitions])).get(topics.transitions)
-    if not present:
-        return None, None
-    name = topics.redrive_group(observer_id)
-    notes = next((group.notes for group in await log.groups(name) if group.name == name), {})
-    return notes.get(letters_partition(topics)), present
+    known = {group.name for group in await log.groups(topics.observer_groups) if group.committed}
+    if new := [each for each in observer_ids if topics.observer_group(each) not in known]:
+        ends = await start_offsets(log, topics.transitions, "now")
+        bookmark = Bookmark(first_offsets=ends, first_at=int(wall_clock()))
+        for observer_id in new:
+            await write_bookmark(log, topics, observer_id, bookmark)
 
 
 async def _follow_present_topic(log: Log, topics: Topics, observer_id: str) -> None:
@@ -133,7 +130,8 @@ async def set_offsets(
 async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
     """Delete the consumer group of an observer. If it runs again, it starts at its declared start.
 
-    Its dead letters stay, and so does its redrive group: without it, redriven letters would be open again.
+    Any application may then use its id. Its dead letters stay, and so does its redrive group: without it,
+    redriven letters would be open again.
 
     Raises:
         UnknownObserver: no observer with that id has run on this log, or it was deleted before.
@@ -150,7 +148,7 @@ async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
     if observer_id.startswith((SOURCE, SINK)):
         await follow(log, topics, observer_id, None)
     else:
-        await write_bookmark(log, topics, observer_id, Bookmark(is_reset=True))
+        await write_bookmark(log, topics, observer_id, Bookmark(is_reset=True, is_handover=True))
     await _follow_present_topic(log, topics, observer_id)
 
 

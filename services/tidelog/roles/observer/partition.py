@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from tidelog.log.port import Record
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
+from tidelog.topics.groups import Halt
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
@@ -104,10 +105,10 @@ class PartitionConsumer:
         self._stop.set()
         self._arrived.set()
 
-    def halt(self, error: TidelogError) -> None:
+    def halt(self, error: TidelogError, kind: Halt | None = None) -> None:
         """Stop at the next record, until an operator has solved the problem. Other partitions continue."""
         self.stopped = error
-        self._note_failure(str(error))
+        self._note_failure(str(error) if kind is None else kind.note(str(error)))
         self.request_stop()
         _logger.critical(
             "Observer %s stops at partition %d, offset %d: %s",

@@ -15,10 +15,10 @@ from typing import Final
 from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, OutcomeUnknown, Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.topics import TopicWatch, letters_partition
+from tidelog.observer.bookmarks import followed_topic
 from tidelog.observer.dead_letters import DeadLetter, RedriveProgress, RedriveRequest
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import rebuild_job
-from tidelog.roles.observer.offsets import followed_topic
 from tidelog.util.clock import Backoff
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 

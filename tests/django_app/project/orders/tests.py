@@ -422,7 +422,7 @@ class Configuration(SimpleTestCase):
             ),
             ({"TIDELOG": {"EXCLUDE_APPS": 3}}, "E001 .*must be a list of installed apps"),
             ({"TIDELOG": {"EXCLUDE_APPS": ["order"]}}, "W002 .*'order'"),
-            ({"TIDELOG": {"PARTITION": 1}}, "W001 .*Did you mean 'PARTITIONS'"),
+            ({"TIDELOG": {"PARTITION": 1}}, "E001 .*resembles TIDELOG_PARTITIONS"),
             ({"TASKS": {"default": backend | {"OPTIONS": {"RETRIES": 3}}}}, "E002 .*'RETRIES'"),
             ({"TASKS": {"default": backend | {"OPTIONS": {"RETRY": 3}}}}, "E002 .*write Retry"),
             ({"TASKS": {"default": backend | {"QUEUES": ["a b"]}}}, "E002 .*not a queue name"),

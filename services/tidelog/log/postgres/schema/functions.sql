@@ -628,8 +628,28 @@ LANGUAGE sql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off
     DELETE FROM progress b WHERE b.partition_id = changed.partition_id AND b.version = changed.version;
 $$;
 
+-- The consumer groups that retention must not pass in a partition, each with the first offset that it needs. Engines
+-- and projectors need everything until they have reported an offset, which those of release 0.11.0 never do. Only
+-- `commands`, `links` and `transitions` have such readers. PL/pgSQL keeps the plan, which costs more than the query.
+CREATE OR REPLACE FUNCTION needed_offsets(partition_id integer) RETURNS TABLE (group_name text, next_offset bigint)
+LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY WITH topic AS (
+        SELECT t.id, p.partition, words[1] AS prefix, words[2] AS kind
+        FROM partitions p JOIN topics t ON t.id = p.topic_id,
+            regexp_match(t.name, '^(.+)[.](commands|links|transitions)$') words
+        WHERE p.id = $1 AND words IS NOT NULL
+    )
+    SELECT t.prefix || role, coalesce(r.next_offset, 0)
+    FROM topic t JOIN unnest(ARRAY['-engine', '-projector']) role ON role = '-engine' OR t.kind = 'transitions'
+    LEFT JOIN reported_offsets r ON r.partition_id = $1 AND r.group_name = t.prefix || role
+    UNION ALL
+    SELECT g.name, o.next_offset FROM topic t JOIN groups g ON g.topic_id = t.id, committed_offsets(g.id) o
+    WHERE o.partition = t.partition AND starts_with(g.name, t.prefix || '-observer-');
+END $$;
+
 -- Delete what retention no longer keeps: a part of one partition. Returns whether there may be more. `now` is in
--- milliseconds since 1970. A block is deleted when its newest record has expired.
+-- milliseconds since 1970. A block is deleted when its newest record has expired, and no reader needs it.
 --
 -- `compact_after` has no effect, but release 0.11.0 passes it. `cleaner.py` does the compaction.
 CREATE OR REPLACE FUNCTION clean(now bigint, compact_after bigint) RETURNS boolean
@@ -643,6 +663,7 @@ DECLARE
     tail spans;
     from_id bigint;
     to_id bigint;
+    needed_id bigint;
 BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);  -- after a crash, the next call deletes them again
     FOR topic IN
@@ -658,16 +679,20 @@ BEGIN
         ORDER BY s.start_offset DESC LIMIT 1;
         from_id := span.first_id + p.start_offset - span.start_offset;
         to_id := span.first_id + span.end_offset - span.start_offset;
+        needed_id := least(to_id, (
+            SELECT from_id + min(n.next_offset) - p.start_offset FROM needed_offsets(p.partition_id) n
+        ));
+        CONTINUE WHEN needed_id <= from_id;
         -- Up to the first row that stays, or that begins after the slice.
         to_id := least(to_id, (
             SELECT r.id FROM records r
             WHERE r.partition_id = p.partition_id AND r.id >= from_id AND r.id < to_id
-                AND (r.appended_at >= now - topic.retention_ms OR r.id >= from_id + slice)
+                AND (r.appended_at >= now - topic.retention_ms OR r.id >= least(from_id + slice, needed_id))
             ORDER BY r.id LIMIT 1
         ), (
             SELECT b.first_id FROM blocks b
             WHERE b.partition_id = p.partition_id AND b.id >= from_id AND b.id < to_id
-                AND (b.appended_at >= now - topic.retention_ms OR b.first_id >= from_id + slice)
+                AND (b.appended_at >= now - topic.retention_ms OR b.first_id >= from_id + slice OR b.id >= needed_id)
             ORDER BY b.id LIMIT 1
         ));
         CONTINUE WHEN to_id = from_id;

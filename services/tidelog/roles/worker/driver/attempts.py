@@ -31,7 +31,7 @@ from tidelog.roles.worker.driver_port import (
 from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.util.formatting import first_few
-from tidelog_events.commands import Failure, Outcome, Success
+from tidelog_events.commands import Failure, Outcome, ReturnedOutcome, Success
 from tidelog_events.identity import CommandId, JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant, from_seconds
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
@@ -170,9 +170,12 @@ class Attempts:
         """A handler started."""
         lease = self._held.get(began.key)
         if lease is not None:
-            lease.began, lease.began_at = began, now
-            lease.timeout = inf if began.timeout is None else began.timeout
-            lease.timeout_at = now + lease.timeout
+            seconds_left = inf if began.timeout is None else began.timeout
+            if lease.timeout == inf:  # later events pause the timeout, or continue it
+                lease.began_at = now
+                lease.timeout = seconds_left
+            lease.began = began
+            lease.timeout_at = now + seconds_left
             self._schedule_check(lease)
 
     def progress(self, key: LeaseKey, read: ReadProgress) -> None:
@@ -250,6 +253,13 @@ class Attempts:
         """After a grant or a takeover, a partition's heartbeats count again once the log has stored them."""
         self._heartbeats.rejecting.discard(partition)
 
+    def doubt_leases(self, partition: Partition | None = None) -> None:
+        """Renew the leases of a partition, or all, at once. A failover may have lost their grants."""
+        for lease in self._held.values():
+            if lease.phase is Phase.RUNNING and partition in (None, lease.partition):
+                lease.is_in_doubt = True
+                self._schedule_check(lease)
+
     def confirm(self, row: ReportedRow, now: float) -> None:
         """Take an engine's result for an outcome."""
         outcome = row.outcome
@@ -267,7 +277,7 @@ class Attempts:
                         outcome.TYPE,
                         extra=job_fields(outcome if lease is None else lease.grant),
                     )
-                else:
+                elif not _is_plain_release(outcome):  # a withdrawal may have released the job already
                     logger.warning(
                         "The engine rejected the outcome of job %s, attempt %d (%s): the lease had expired. "
                         "The job may run again.",
@@ -553,6 +563,10 @@ class Attempts:
             self._held.pop(lease.key, None)
             if self._newest.get(lease.key.job_id) == lease.key:
                 del self._newest[lease.key.job_id]
+
+
+def _is_plain_release(outcome: Outcome) -> bool:
+    return type(outcome) is ReturnedOutcome and outcome.wait is None and outcome.reason is None
 
 
 def _key(outcome: Outcome) -> LeaseKey:

@@ -9,7 +9,8 @@ A heartbeat counts as soon as one of two things has happened:
 - An engine has answered it. That is the normal way.
 - The log has stored it durably within the lease. An engine reads the heartbeat before it lets the lease
   expire (docs/adr/0022-leases-follow-the-log.md). This does not count after the engine has rejected a
-  heartbeat, because it may reject the following ones too.
+  heartbeat, because it may reject the following ones too. Nor does it count on a former primary, which no
+  engine reads, so the pump first checks where the log's address leads.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ class HeldLease:
             the previous one may be lost.
         read_notes: returns what a durable handler has begun since its last record.
         has_news: whether progress or cursor have changed since the last heartbeat.
+        is_in_doubt: whether the log may have lost the grant since the last heartbeat.
         began: has what the report needs if the handler hangs.
     """
 
@@ -99,6 +101,7 @@ class HeldLease:
     read_cursor: ReadCursor | None = None
     read_notes: ReadNotes | None = None
     has_news: bool = False
+    is_in_doubt: bool = False
     began: Began | None = None
 
     @property
@@ -144,6 +147,8 @@ class Heartbeats:
 
     def due_at(self, lease: HeldLease) -> float:
         """When the next heartbeat for a lease is due."""
+        if lease.is_in_doubt:
+            return lease.requested_at
         if lease.valid_until < lease.requested_at + self._lease_seconds:  # the last one does not count yet
             return lease.requested_at + self._lease_seconds / 9
         seconds = self._lease_seconds / 3
@@ -209,6 +214,7 @@ class Heartbeats:
         for lease in leases:
             lease.requested_at = now
             lease.has_news = False
+            lease.is_in_doubt = False
             read, lease.read_progress = lease.read_progress, None
             rows.append(
                 HeartbeatRow(

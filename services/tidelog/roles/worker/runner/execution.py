@@ -113,7 +113,7 @@ class HandlerRun:
 
     `redact` is for logs and for the `error` of a failure, which are never encrypted. An attempt without
     encryption and large values has no `codec` until it needs one. Its timeout runs until `timeout_at` on the
-    monotonic clock, or has `timeout_left` seconds while it `waits_for_tables`.
+    monotonic clock, or has `timeout_left` seconds while it rests.
     """
 
     key: LeaseKey

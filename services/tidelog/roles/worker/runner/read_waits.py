@@ -1,4 +1,4 @@
-"""What a worker does while a handler waits for the tables: it stops the timeout, and shows the wait."""
+"""While a handler waits for the tables or for an engine, its worker stops the timeout, and shows a read."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ class AttemptReads(ReadScope):
     Args:
         find_run: returns the attempt, or None once it has ended.
         pause: stops the attempt's timeout (True), or lets it continue.
+        count_reader: counts the attempt among those that wait for the tables (True), or no longer.
     """
 
     def __init__(
@@ -24,10 +25,12 @@ class AttemptReads(ReadScope):
         since: float,
         find_run: Callable[[], HandlerRun | None],
         pause: Callable[[HandlerRun, bool], None],
+        count_reader: Callable[[HandlerRun, bool], None],
     ) -> None:
         self.since = since
         self._find_run = find_run
         self._pause = pause
+        self._count_reader = count_reader
 
     def should_stop(self) -> bool:
         run = self._find_run()
@@ -36,6 +39,10 @@ class AttemptReads(ReadScope):
     def on_waiting(self, *, is_waiting: bool) -> None:
         if (run := self._find_run()) is not None:
             self._pause(run, is_waiting)
+
+    def on_reading(self, *, is_waiting: bool) -> None:
+        if (run := self._find_run()) is not None:
+            self._count_reader(run, is_waiting)
 
     def on_problem(self, problem: str | None) -> None:
         if (run := self._find_run()) is not None:
@@ -55,6 +62,10 @@ class ChunkReads(ReadScope):
     def on_waiting(self, *, is_waiting: bool) -> None:
         for member in self._members:
             member.on_waiting(is_waiting=is_waiting)
+
+    def on_reading(self, *, is_waiting: bool) -> None:
+        for member in self._members:
+            member.on_reading(is_waiting=is_waiting)
 
     def on_problem(self, problem: str | None) -> None:
         for member in self._members:

@@ -39,7 +39,8 @@ class AttemptEntry(Struct, tag=True, weakref=True):
     """An attempt with a slot.
 
     Attributes:
-        began_at: on the monotonic clock, which the processes of a host share. None until the handler begins.
+        began_at: from when its timeout counts, on the monotonic clock, which the processes of a host share.
+            None until the handler begins, and while the timeout rests.
         has_failed: whether it hangs, and the worker withholds its failure.
         served_by: in a chunk, the attempt whose threads make the call.
     """
@@ -119,9 +120,9 @@ class Scoreboard(HandlerExecutor):
         self.put(run.key, entry)
         return entry
 
-    def begin(self, run: HandlerRun, *, is_waiting: bool = False) -> Callable[[], str]:
-        """Record that a handler is about to begin, or waits for a permit. Returns its `Began.on_hanging`."""
-        entry = self._attempts[run.key] = self.add(run, None if is_waiting else time.monotonic())
+    def begin(self, run: HandlerRun, began_at: float | None) -> Callable[[], str]:
+        """Record from when an attempt's timeout counts; None while it rests. Returns `Began.on_hanging`."""
+        entry = self._attempts[run.key] = self.add(run, began_at)
         return partial(self._on_hanging, entry, run.redact)
 
     def share_call(self, first: HandlerRun, members: Iterable[HandlerRun]) -> None:

@@ -1,0 +1,257 @@
+"""Which jobs a worker leaves to the others: those without a handler here, and those that it only fails."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from itertools import count
+
+import pytest
+from tests.core import playing
+from tests.core.playing import Script
+
+SETTINGS = {
+    "plain": [],
+    "fair": [{"type": "set_fairness", "queue": "q", "fair": True}],
+    "key_limit": [{"type": "set_key_limit", "queue": "q", "limit": 2}],
+    "both": [
+        {"type": "set_fairness", "queue": "q", "fair": True},
+        {"type": "set_key_limit", "queue": "q", "limit": 2},
+    ],
+}
+
+
+class Site:
+    """One queue. A worker that has declared its handlers has its own name as its `policies_id`."""
+
+    def __init__(self, settings=()):
+        self.script, self.now, self._ids = Script(), 0, count()
+        self.attempts = Counter()
+        for command in settings:
+            assert self.do(command).reply["result"] == "Ok"
+
+    def do(self, command):
+        return self.script.do(self.now, {"command_id": f"c{next(self._ids)}", **command})
+
+    def declare(self, worker, *job_types):
+        self.do({"type": "declare_handlers", "policies_id": worker, "job_types": list(job_types)})
+        self.claim(worker, watch=True)
+
+    def enqueue(self, job_type, number=1, **fields):
+        ids = [f"q/{job_type}{next(self._ids)}" for _ in range(number)]
+        for job_id in ids:
+            assert self.do(playing.enqueue(job_id, wire_name=job_type, **fields)).reply["result"] == "Ok"
+        return ids
+
+    def claim(self, worker, most=1, **fields):
+        fields = {"max_jobs": most, "lease_seconds": 10_000, "policies": {}, "policies_id": worker, **fields}
+        granted = self.do(playing.claim("q", worker, **fields)).granted
+        self.attempts.update(granted)
+        return granted
+
+    def end(self, worker, outcome, job_ids):
+        return self.do(playing.report(worker, *(outcome(each, self.attempts[each]) for each in job_ids)))
+
+    def break_worker(self, worker):
+        self.end(worker, playing.failure, self.claim(worker, 10))
+
+
+@pytest.fixture
+def teams():
+    site = Site()
+    site.declare("exports", "export")
+    site.declare("search", "reindex")
+    return site
+
+
+def test_a_worker_leaves_a_job_to_the_one_with_its_handler(teams):
+    exports, reindexes = teams.enqueue("export", 3), teams.enqueue("reindex", 2)
+    assert teams.claim("search", 10) == reindexes
+    assert "more_due" not in teams.do(playing.claim("q", "search", policies_id="search")).reply
+    assert teams.claim("exports", 10) == exports
+
+
+def test_a_parked_claim_gets_only_its_own_jobs(teams):
+    teams.claim("search", wait_seconds=30)
+    assert teams.do(playing.enqueue("q/a", wire_name="export")).steps == ["enqueued q/a"]
+    assert teams.do(playing.enqueue("q/b", wire_name="reindex")).steps == ["enqueued q/b", "leased q/b"]
+
+
+def test_any_worker_gets_a_job_for_which_no_live_one_has_a_handler(teams):
+    orphans = teams.enqueue("unknown")
+    assert teams.claim("search") == orphans
+
+
+@pytest.mark.parametrize("end", ["withdraw_claims", "expire_worker", "silence"])
+def test_a_worker_that_is_gone_no_longer_reserves_its_jobs(teams, end):
+    exports = teams.enqueue("export")
+    teams.now = 59
+    assert teams.claim("search") == []
+    if end == "silence":
+        teams.now = 61
+    else:
+        teams.do({"type": end, "worker_id": "exports"})
+    assert teams.claim("search") == exports
+
+
+def test_a_worker_that_only_renews_its_leases_or_has_a_parked_claim_is_alive(teams):
+    teams.declare("mail", "send")
+    teams.claim("mail", wait_seconds=200)
+    running, _ = teams.enqueue("export", 2)
+    assert teams.claim("exports") == [running]
+    teams.now = 50
+    teams.do(playing.heartbeat("exports", playing.lease(running)))
+    teams.now = 100
+    assert teams.claim("search") == []
+    teams.claim("mail")
+    teams.enqueue("send")
+    assert teams.claim("search") == []
+
+
+def test_a_worker_that_declares_nothing_gets_every_job_and_may_have_any_handler(teams):
+    teams.claim("go", watch=True)
+    jobs = teams.enqueue("unknown") + teams.enqueue("export")
+    assert teams.claim("search") == []
+    assert teams.claim("go", 10) == jobs
+
+
+@pytest.mark.parametrize("settings", SETTINGS)
+@pytest.mark.parametrize("seed", range(10))
+def test_each_worker_gets_the_first_job_that_it_may_get(settings, seed):
+    """The model chooses among all waiting jobs by the rules of the contract, without any index."""
+    rng = random.Random(seed)  # noqa: S311
+    site = Site(SETTINGS[settings])
+    handlers = {"a": {"x"}, "b": {"y"}, "c": {"x", "z"}}
+    for worker, job_types in handlers.items():
+        site.declare(worker, *job_types)
+    waiting, leased, turns = {}, {}, {}
+
+    def expected(worker):
+        running = Counter(key for _, key in leased.values())
+        allowed = [job for job, (kind, _) in waiting.items() if kind in handlers[worker]]
+        if settings in ("key_limit", "both"):
+            allowed = [job for job in allowed if running[waiting[job][1]] < 2]
+        if settings in ("fair", "both"):
+            allowed.sort(key=lambda job: (running[waiting[job][1]], turns.get(waiting[job][1], -1)))
+        return allowed[:1]
+
+    site.enqueue(
+        "x", due_time=playing.time_of(3_600), concurrency_key="idle"
+    )  # an empty queue would forget its turns
+    for step in range(400):
+        action = rng.choice(["enqueue", "enqueue", "claim", "claim", "claim", "succeed", "succeed", "cancel"])
+        if action == "enqueue":
+            kind, key = rng.choice("xxyz"), rng.choice("klm")
+            waiting[site.enqueue(kind, concurrency_key=key)[0]] = kind, key
+        elif action == "claim":
+            worker = rng.choice("abc")
+            wanted = expected(worker)
+            assert site.claim(worker) == wanted
+            for job in wanted:
+                key = waiting.pop(job)[1]
+                leased[job], turns[key] = (worker, key), step
+        elif action == "succeed" and leased:
+            job = rng.choice(list(leased))
+            site.end(leased.pop(job)[0], playing.success, [job])
+        elif action == "cancel" and waiting:
+            job = rng.choice(list(waiting))
+            del waiting[job]
+            site.do(playing.cancel(job))
+
+
+@pytest.fixture
+def backlog():
+    """A healthy worker has succeeded at a job that it got after the other one had failed ten."""
+    site = Site()
+    site.enqueue("send", 100)
+    site.break_worker("broken")
+    site.end("healthy", playing.success, site.claim("healthy"))
+    return site
+
+
+def test_a_worker_rests_from_one_type_and_tries_a_job_after_each_rest(backlog):
+    others = backlog.enqueue("report")
+    assert backlog.claim("broken", 10) == others
+    tries = []
+    for backlog.now in range(1, 10):
+        backlog.end("broken", playing.failure, granted := backlog.claim("broken", 10))
+        tries += [backlog.now] * len(granted)
+    assert tries == [1, 3, 7]
+
+
+def test_a_success_ends_a_rest(backlog):
+    assert backlog.claim("broken", 10) == []
+    backlog.now = 1
+    backlog.end("broken", playing.success, backlog.claim("broken", 10))
+    assert len(backlog.claim("broken", 10)) == 10
+
+
+def test_a_rest_ends_at_once_when_the_other_worker_fails_too(backlog):
+    assert backlog.claim("broken", 10, wait_seconds=30) == []
+    assert len(backlog.end("healthy", playing.failure, backlog.claim("healthy", 3)).granted) == 10
+
+
+def test_a_parked_claim_gets_its_job_when_the_rest_ends(backlog):
+    assert backlog.claim("broken", 10, wait_seconds=30) == []
+    assert len(backlog.script.wait(2).granted) == 1
+
+
+def test_beside_a_worker_that_is_only_busy_a_failing_one_gets_first_attempts_alone():
+    site = Site()
+    site.enqueue("send", 21)
+    site.claim("busy")
+    site.break_worker("failing")
+    first_attempts = site.claim("failing", 20)
+    assert [site.attempts[each] for each in first_attempts] == [1] * 10
+    site.now = 30  # all retries are due
+    assert len(site.claim("failing", 20)) == 1
+    assert len(site.claim("busy", 20)) == 9
+
+
+def test_a_withdrawal_releases_only_the_jobs_of_its_claims_in_their_order():
+    site = Site()
+    jobs = site.enqueue("send", 4, retry={"max_attempts": 1})
+    site.claim("w", command_id="started")
+    site.claim("w", 2, command_id="unanswered")
+    site.now = 5
+    withdrawal = {"type": "withdraw_claims", "worker_id": "w", "claims": ["unanswered"]}
+    assert site.do(withdrawal).steps == [f"returned {each}" for each in jobs[1:3]]
+    assert site.do(withdrawal).steps == []
+    assert site.claim("next", 10) == jobs[1:]
+    assert site.end("next", playing.success, jobs[1:2]).steps == [f"succeeded {jobs[1]}"]
+
+
+def test_a_job_that_was_only_released_counts_as_one_that_has_not_failed():
+    site = Site()
+    site.enqueue("send", 12)
+    _, released = site.claim("busy", 2)
+    site.break_worker("failing")
+    site.end("busy", playing.returned, [released])
+    assert site.claim("failing", 10) == [released]
+
+
+@pytest.mark.parametrize("settings", SETTINGS)
+def test_a_job_behind_a_long_backlog_of_others_is_found_in_several_decisions(settings, monkeypatch):
+    monkeypatch.setattr("tidelog.core.state.queue._MAX_SET_ASIDE", 3)
+    site = Site(SETTINGS[settings])
+    site.declare("exports", "export")
+    site.declare("search", "reindex")
+    site.enqueue("export", 100)
+    own = site.enqueue("reindex")
+    reply = site.do(playing.claim("q", "search", policies_id="search")).reply
+    assert (reply["jobs"], reply["held_back"]) == ([], True)
+    assert site.claim("search", wait_seconds=30) + site.script.wait(0.001).granted == own
+
+
+def test_a_long_job_from_before_the_failing_ones_shows_nothing_about_them():
+    site = Site()
+    site.enqueue("send")
+    site.claim("busy")
+    site.now = 1
+    site.enqueue("send", 30, retry={"max_attempts": 1})
+    site.break_worker("healthy")
+    assert len(site.claim("healthy", 20)) == 20
+
+
+def test_a_rest_holds_jobs_back_so_that_the_queue_does_not_look_empty(backlog):
+    assert backlog.do(playing.claim("q", "broken")).reply["held_back"]
