@@ -1,6 +1,6 @@
 # Everything that a developer does, by name. `make` alone lists it.
-# PYTHON=… names the interpreter that the virtualenv is made from. The default is the first of 3.11 to 3.14 on the PATH,
-# or the system's build of that version if the first one was built without optimizations.
+# PYTHON=… names the interpreter that the virtualenv is made from. The default is the version in .python-version:
+# the first one on the PATH, or the system's build if the first one was built without optimizations.
 
 .DEFAULT_GOAL := help
 .PHONY: help venv lock check lowest django newest examples test test-system test-long test-all programs prepare kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
@@ -23,12 +23,12 @@ help: ## List the targets
 venv: $(READY) ## Make .venv with all that checks and tests need
 
 # Again only when the dependencies change; the stamp is written last, so that a broken start is not taken for one.
-$(READY): pyproject.toml requirements-dev.txt scripts/make-venv
+$(READY): .python-version pyproject.toml requirements-dev.txt scripts/make-venv
 	@scripts/make-venv $(VENV)
 	@touch $@
 
 lock: $(READY) ## Update requirements-dev.txt, the exact versions in .venv
-	@$(BIN)/uv pip compile --quiet --universal --upgrade --python-version 3.11 --no-annotate \
+	@$(BIN)/uv pip compile --quiet --universal --upgrade --python-version $(shell cat .python-version) --no-annotate \
 		--custom-compile-command "make lock" --extra dev --output-file requirements-dev.txt pyproject.toml
 
 check: $(READY) ## Lint, formatting, types and the import contracts
@@ -40,11 +40,13 @@ check: $(READY) ## Lint, formatting, types and the import contracts
 lowest: $(READY) ## Install the lowest versions that pyproject.toml allows and try them, and run the main path on Postgres 14
 	@scripts/check-lowest $(VENV) .cache/lowest
 
-django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
+django: $(READY) ## Test with Django 5.2, and install into new projects; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-newest: $(READY) ## Run all of make test, and the tutorial, on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
-	@scripts/check-newest $(VENV) .cache/newest $(ARGS)
+newest: $(READY) ## Run the main path with asyncio's eager tasks, and the time limits on Postgres 18
+	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and main_path"
+	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and not system" tests/client tests/roles/worker tests/roles/observer tests/util
+	@PGSERVER_POSTGRES_VERSION=18 $(PYTEST) tests/postgres/test_time_limits.py # 16 has no transaction_timeout
 
 examples: $(READY) ## Run the examples of the last release's README, tutorial and guides against this tree; ARGS="-k retries"
 	@$(BIN)/python -m tests.releases.examples $(ARGS)

@@ -40,7 +40,7 @@ class Usage:
     transactions: int
 
     def __sub__(self, earlier: Self) -> Usage:
-        return Usage(*map(sub, astuple(self), astuple(earlier)))
+        return Usage(*map(sub, astuple(self), astuple(earlier), strict=True))
 
 
 @dataclass(frozen=True, slots=True)

@@ -321,7 +321,7 @@ async def _senders(installation: Installation, load: Load) -> Values:  # noqa: A
     found = await rates(installation.address, installation.topics.prefix, _SENDERS, _SENDER_ROUNDS)
     values = {SEND: median(found["send"])}
     if "insert" in found:
-        values[SEND_RATIO] = median(map(truediv, found["send"], found["insert"]))
+        values[SEND_RATIO] = median(map(truediv, found["send"], found["insert"], strict=True))
     return {**values, SERVE: median(found["serve"])}
 
 

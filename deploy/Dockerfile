@@ -1,7 +1,7 @@
 # Every role of Tidelog in one image; the command says which: `engine`, `projector`, `worker MODULE:APP`, `init`.
 # Build it from the root of the repository: docker build -f deploy/Dockerfile -t tidelog:local .
 
-FROM python:3.13-slim AS build
+FROM python:3.14-slim AS build
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
 COPY docs/schemas docs/schemas
@@ -12,7 +12,7 @@ COPY services services
 RUN python -m venv /opt/tidelog && /opt/tidelog/bin/pip install --no-cache-dir \
     '.[django,faust,fsspec,jwt,kafka,mcp,metrics,monitor,otel,reload,webhook]'
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 COPY --from=build /opt/tidelog /opt/tidelog
 ENV PATH=/opt/tidelog/bin:$PATH PYTHONUNBUFFERED=1
 # Debian keeps only the current version of a package, so a pinned one would break the build.

@@ -1,8 +1,8 @@
 """Each library whose private or undocumented names Tidelog uses has an upper bound, or a test here.
 
-Applications choose their own Python, Django and pydantic, so these get tests. `make newest` repeats them with
-the newest Python and Django. A scan of the source finds private names that have neither. It cannot find a
-name that is merely undocumented, or a private method that is only overridden.
+Applications choose their own Python, Django and pydantic, so these get tests. A scan of the source finds
+private names that have neither. It cannot find a name that is merely undocumented, or a private method that
+is only overridden.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 NEWEST = max(int(each.rpartition(".")[2]) for each in PROJECT["classifiers"] if "Python :: 3." in each)
-SUPPORTED = f"Python 3.11 to 3.{NEWEST}"
+SUPPORTED = f"Python 3.{NEWEST}"
 
 
 def run(*command, **options):
@@ -58,25 +58,23 @@ def choice_among(pythons, folder, **settings):
 def test_make_passes_over_pythons_that_do_not_work(tmp_path, has_supported):
     pythons = {
         "python3": f"sys.version_info = (3, {NEWEST + 1}, 0)",
-        "python3.13": "sys.modules['ensurepip'] = None",
-        "python3.11": f"sys.version_info = (3, {11 if has_supported else 10}, 0)",
+        f"python3.{NEWEST}": "sys.modules['ensurepip'] = None",
+        "python": f"sys.version_info = (3, {NEWEST if has_supported else NEWEST - 1}, 0)",
     }
-    assert ("chose python3.11" if has_supported else f"install {SUPPORTED}") in choice_among(
-        pythons, tmp_path
-    )
+    assert ("chose python" if has_supported else f"install {SUPPORTED}") in choice_among(pythons, tmp_path)
 
 
 @pytest.mark.parametrize(
     ("options", "system", "named", "chosen"),
     [
-        ("", "python3.12", "", "system/python3.12"),
-        ("", "python3.11", "", "python3"),
-        ("", "python3.12", "python3", "python3"),
-        ("'--enable-optimizations'", "python3.12", "", "python3"),
-        ("'--enable-shared' '--prefix=/usr'", "python3.12", "", "python3"),
+        ("", "python3.14", "", "system/python3.14"),
+        ("", "python3.13", "", "python3"),
+        ("", "python3.14", "python3", "python3"),
+        ("'--enable-optimizations'", "python3.14", "", "python3"),
+        ("'--enable-shared' '--prefix=/usr'", "python3.14", "", "python3"),
     ],
 )
 def test_make_prefers_the_systems_build_to_a_slow_one(tmp_path, options, system, named, chosen):
-    first = f"sysconfig.get_config_vars()['CONFIG_ARGS'] = {options!r}; sys.version_info = (3, 12, 0)"
+    first = f"sysconfig.get_config_vars()['CONFIG_ARGS'] = {options!r}; sys.version_info = (3, 14, 0)"
     pythons = {"python3": first, f"system/{system}": ""}
     assert choice_among(pythons, tmp_path, PYTHON=named) == f"chose {chosen}"

@@ -33,13 +33,6 @@ def test_it_installs_the_programs_for_make_newest():
     assert "matrix.target == 'newest'" in condition.split(" || ")
 
 
-def test_make_newest_selects_the_tests_of_make_test():
-    [selection] = re.findall(r'\ntest:.*\n.* -m (".*")', (ROOT / "Makefile").read_text())
-    assert (
-        f'make_test={selection}\npytest -m "$make_test" "$@"' in (ROOT / "scripts/check-newest").read_text()
-    )
-
-
 @pytest.mark.parametrize("failing", ["nothing", "test"])
 def test_ci_tries_all_seeds_times_each_stage_and_ends_with_the_summary(tmp_path, failing):
     (make := tmp_path / "make").write_text(

@@ -1,4 +1,4 @@
-# Runs the targets of .ci/run side by side, on each supported Python. A weekly or manual run adds the rest of
+# Runs the targets of .ci/run side by side. A weekly or manual run adds the rest of
 # `make test-all`. This file is checked with actionlint, but it has not run on GitHub.
 name: Tests
 
@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.14"]
         target: [check, test, test-system]
     runs-on: ubuntu-latest
     timeout-minutes: 45
@@ -55,6 +55,6 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: *options
     steps: *steps

@@ -94,7 +94,7 @@ def values_in(raw: bytes | None) -> Sequence[bytes | None]:
         return (raw,)
     try:
         elements = [bytes(element) for element in _array.decode(raw)]
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         elements = _split(raw)
     return elements if 0 < len(elements) <= MAX_ARRAY else (raw,)
 
@@ -149,7 +149,7 @@ def decode_transition(raw: bytes | None) -> Transition | None:
     if raw is not None and b'"version"' not in raw:
         try:
             event: Transition = _transition_decoder().decode(raw)
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             pass  # the code below finds out why
         else:
             return event
@@ -191,7 +191,7 @@ def decode_enqueue_replies(raw: bytes | None) -> list[EnqueueReply] | None:
         return None
     try:
         replies = _enqueue_replies.decode(raw)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return None
     classes = {_answer_class(*head) for head in {(reply.type, reply.result) for reply in replies}}
     return replies if classes == {EnqueueReply} else None

@@ -69,7 +69,7 @@ def loads(text: bytes) -> Json:
     """
     try:
         value: Json = _decoder.decode(text)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return _loads_slowly(text)
     return value
 
@@ -109,7 +109,7 @@ def from_json_types(value: Json) -> JsonBytes:
     """Like `from_python`, but faster, for a value that has only the types of JSON."""
     try:
         text = dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return from_python(value)  # for its error, and for subclasses of these types
     return from_python(value) if text.count(NULL) else text  # msgspec writes NaN and infinity as null
 

@@ -41,7 +41,7 @@ def unseal(sealed: str, secret: str, job_id: str, state: JobState) -> bytes | No
 
     try:
         return _cipher(secret).decrypt(b64decode(sealed), [job_id.encode(), state.encode()]) or None
-    except (InvalidTag, UnsupportedAlgorithm, ValueError):
+    except InvalidTag, UnsupportedAlgorithm, ValueError:
         return None
 
 

@@ -34,7 +34,7 @@ SCHEDULED: Final = JobState.SCHEDULED
 AWAITING_PARENT: Final = JobState.AWAITING_PARENT
 LEASED: Final = JobState.LEASED
 SUCCEEDED: Final = JobState.SUCCEEDED
-"""Aliases for hot paths: in Python 3.11, reading a member of an enum takes as long as two calls."""
+"""Aliases for hot paths: reading a member of an enum takes twice as long."""
 
 STATE_ORDINALS = {
     JobState.SCHEDULED: 0,

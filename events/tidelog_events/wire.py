@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import annotationlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial, reduce
 from operator import attrgetter, or_
@@ -69,12 +69,9 @@ def read_tag(tag: Any) -> Tag:
 
 
 def _lazy_annotations(namespace: dict[str, Any]) -> dict[str, Any]:
-    """Since Python 3.14, the body of a class may hold a function in place of its annotations."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        if annotate := annotationlib.get_annotate_from_class_namespace(namespace):
-            return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
+    """The body of a class may hold a function in place of its annotations."""
+    if annotate := annotationlib.get_annotate_from_class_namespace(namespace):
+        return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
     return {}
 
 
@@ -186,7 +183,7 @@ def decode(cls: type[StructT], text: bytes) -> StructT:
     """Decode JSON as an object of a class. Raises `Unreadable`."""
     try:
         decoded: StructT = _decoder(cls).decode(text)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         pass  # Payloads may contain valid JSON that msgspec rejects.
     else:
         return decoded
@@ -240,8 +237,7 @@ def encodable(message: StructT) -> StructT:
 def constructor(cls: type[MessageT]) -> Callable[..., MessageT]:
     """A faster way to create messages with many fields. The caller may set required fields afterwards.
 
-    It copies a blank message, because Python 3.11 packs the arguments of a class with a metaclass into a dict
-    and unpacks them again. A message that lacks a required field cannot be encoded.
+    It copies a blank message. A message that lacks a required field cannot be encoded.
     """
     if any(field.default_factory is not NODEFAULT for field in fields(cls)):
         raise TypeError(f"all objects of {cls.__name__} would share a mutable default")

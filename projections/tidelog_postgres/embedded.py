@@ -151,7 +151,7 @@ class _EmbeddedServer:
         import fcntl
 
         atexit.unregister(self.release)
-        if self.is_inherited or self._is_released:  # during its exit, Python 3.14 ignores `unregister`
+        if self.is_inherited or self._is_released:  # during its exit, Python ignores `unregister`
             return
         self._is_released = True
         try:

@@ -278,5 +278,5 @@ def _may_serve(pid: int, data: Path) -> bool:
         return Path(process.cwd()).samefile(data)
     except psutil.ZombieProcess:
         return False
-    except (psutil.Error, OSError):  # it is hidden from us or has ended; Postgres finds out which
+    except psutil.Error, OSError:  # it is hidden from us or has ended; Postgres finds out which
         return True

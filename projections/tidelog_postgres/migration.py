@@ -185,7 +185,7 @@ async def upgrade(run: _RunsWork, schema: Schema) -> int:
         before = await find_holders(connection)
         try:
             return await ensure_schema(connection, schema)
-        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+        except asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError:
             return {key: name for key, name in (await find_holders(connection)).items() if key in before}
 
     if not await run(partial(_announce_upgrade, schema=schema)):

@@ -45,7 +45,7 @@ def read_cursor(cursor: str, filters: object, types: tuple[type, ...]) -> list[i
     key: list[int | str]
     try:
         *key, digest = orjson.loads(urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         key, digest = [], None
     if tuple(map(type, key)) != types:
         raise InvalidQuery(

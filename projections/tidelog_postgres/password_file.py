@@ -28,7 +28,7 @@ def password_in_file(options: Mapping[str, str], host: Host) -> str | None:
             return None
         lines = path.read_text("utf-8").splitlines()
         user = options.get("user") or os.environ.get("PGUSER") or getpass.getuser()
-    except (OSError, RuntimeError, KeyError):  # no file, no home directory, or a user without a name
+    except OSError, RuntimeError, KeyError:  # no file, no home directory, or a user without a name
         return None
     database = options.get("dbname") or os.environ.get("PGDATABASE") or user
     is_local = host.name is None or host.name.startswith("/")

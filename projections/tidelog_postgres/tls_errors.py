@@ -41,6 +41,6 @@ def _expired_at(file: str) -> str | None:
 
     try:
         expiry = x509.load_pem_x509_certificate(Path(file).read_bytes()).not_valid_after_utc
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return f"{expiry:%Y-%m-%dT%H:%M:%SZ}" if expiry < datetime.now(UTC) else None

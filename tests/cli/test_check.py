@@ -91,7 +91,7 @@ async def receipt() -> Renamed:
     raise AssertionError("no step runs")
 
 
-def unknown() -> "Missing":  # noqa: F821
+def unknown() -> Missing:  # noqa: F821
     raise AssertionError("no step runs")
 
 

@@ -148,7 +148,7 @@ def test_a_saved_job_takes_little_memory_even_during_a_takeover(tmp_path, comman
     for prefix in "ab":  # with the same ids, a cache would fill only once
         with closing(_Partition(tmp_path / prefix, Retention())) as partition:
             measured.append(_bytes_per_job(partition, commands, prefix))
-    kept, peak = map(min, *measured)
+    kept, peak = map(min, *measured, strict=True)
     assert kept < most
     assert peak < 2 * most
 

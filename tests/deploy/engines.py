@@ -18,7 +18,7 @@ from tests.packaging.tools import ROOT
 from tests.providers import packages
 
 TMP = "/tmp"  # noqa: S108  in a container
-_BASE = "python:3.13-slim"
+_BASE = "python:3.14-slim"
 _BASE_PACKAGES = "python3,python3-venv,python-is-python3,ca-certificates,passwd,netbase,libstdc++6"
 _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 
@@ -50,7 +50,7 @@ class Docker(ExitStack):
 
 
 class Buildah(ExitStack):
-    """The same without a registry of images. Debian 13 with its own Python stands in for the base image."""
+    """The same without a registry of images. Debian 14 with its own Python stands in for the base image."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Buildah(ExitStack):
         if f"localhost/{_BASE}" not in self._buildah("images", "--format={{.Name}}:{{.Tag}}"):
             base = self._buildah("from", "scratch")
             root = self._buildah("mount", base)
-            _output("mmdebstrap", "--variant=apt", f"--include={_BASE_PACKAGES}", "trixie", root)
+            _output("mmdebstrap", "--variant=apt", f"--include={_BASE_PACKAGES}", "forky", root)
             self._buildah("copy", base, _AUTHORITIES, _AUTHORITIES)  # pip trusts what the host trusts
             path = "PATH=/usr/local/bin:/usr/sbin:/usr/bin"
             self._buildah("config", "--env", path, "--env", f"PIP_CERT={_AUTHORITIES}", base)

@@ -21,7 +21,7 @@ from tests.providers.waiting import wait_until
 
 PAGE = MANUAL / "docs" / "how-to" / "django.md"
 PYTHON = os.environ.get("TIDELOG_TEST_DJANGO_PYTHON", sys.executable)
-"""`make django` names one with Django 6."""
+"""`make django` names one with Django 5.2."""
 _CHECK = """if True:
     import asyncio, shop.asgi, orders.jobs, django.core.management
     django.core.management.call_command("check")

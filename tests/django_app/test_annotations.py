@@ -20,8 +20,6 @@ with harness() as h:
 
 def test_a_task_may_name_classes_that_are_not_imported(tmp_path):
     project = Project.shop(tmp_path, DEBUG=False)
-    is_lazy = "True" in project.run("python -c 'import sys; print(sys.version_info >= (3, 14))'")
-    future = "" if is_lazy else "from __future__ import annotations\n"
-    project.write("orders/tasks.py", future + (project.folder / "orders/tasks.py").read_text() + TASK)
+    project.write("orders/tasks.py", (project.folder / "orders/tasks.py").read_text() + TASK)
     project.write("check.py", SCRIPT)
     assert "weighed [7]" in project.run("python manage.py shell -c 'import check'")

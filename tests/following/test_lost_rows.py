@@ -129,7 +129,7 @@ async def test_whichever_rows_are_lost_a_follower_has_the_output_or_is_told(site
     missing = []
     for number in range(10):
         randoms = [Random(f"{seed} {number}") for seed in seeds]
-        missing += await asyncio.gather(*map(check, ids, outputs, randoms))
+        missing += await asyncio.gather(*map(check, ids, outputs, randoms, strict=True))
         await site.sql("INSERT INTO tidelog.job_values TABLE whole ON CONFLICT DO NOTHING")
     assert sum(missing) > 20
 

@@ -1,6 +1,5 @@
 """Only the hints of arguments and results must be readable. Others may be written just for type checkers."""
 
-import sys
 from decimal import Decimal
 
 import pytest
@@ -28,9 +27,7 @@ def traced(function):
     return wrapper
 """
 UNREADABLE = ["Bank", "list[Bank] | None", "multiprocessing.Queue[int]", "functools.OnlyInStubs"]
-LAZY = {"future": "from __future__ import annotations"} | (
-    {"lazy": ""} if sys.version_info >= (3, 14) else {}
-)
+LAZY = {"future": "from __future__ import annotations", "lazy": ""}
 
 
 @pytest.fixture(params=LAZY.values(), ids=LAZY)
@@ -144,13 +141,7 @@ def work(sender: "from"):
 
 
 def alias(name, value, *, is_generic=False):
-    """A `type` statement, or its backport."""
-    if sys.version_info >= (3, 12):
-        return f"\ntype {name}{'[T]' * is_generic} = {value}"
-    return (
-        "\nfrom typing_extensions import TypeAliasType\nT = typing.TypeVar('T')"
-        f"\n{name} = TypeAliasType({name!r}, {value}, type_params={'(T,)' if is_generic else '()'})"
-    )
+    return f"\ntype {name}{'[T]' * is_generic} = {value}"
 
 
 @pytest.mark.parametrize("context", ["JobContext", "StrictContext"])
@@ -220,19 +211,19 @@ async def work(ctx: StrictContext):
     assert run(source)[0].output_value == ["Order"] * 3 + ["Rush"] * 3
 
 
-if sys.version_info >= (3, 12):
+def test_an_alias_of_itself_is_refused(run):
+    with pytest.raises(DefinitionError, match="'ctx'"):
+        run("type Own = Own\n@app.job('work')\ndef work(ctx: Own): ...")
 
-    def test_an_alias_of_itself_is_refused(run):
-        with pytest.raises(DefinitionError, match="'ctx'"):
-            run("type Own = Own\n@app.job('work')\ndef work(ctx: Own): ...")
 
-    def test_an_alias_with_an_unknown_name_fails_at_the_first_enqueue(run):
-        """The name may be defined further down, so the declaration cannot refuse it."""
-        with pytest.raises(PydanticUserError, match="define `Bank`"):
-            run("type Own = StrictContext[Bank]\n@app.job('work')\ndef work(ctx: Own): ...\nwork.job()")
+def test_an_alias_with_an_unknown_name_fails_at_the_first_enqueue(run):
+    """The name may be defined further down, so the declaration cannot refuse it."""
+    with pytest.raises(PydanticUserError, match="define `Bank`"):
+        run("type Own = StrictContext[Bank]\n@app.job('work')\ndef work(ctx: Own): ...\nwork.job()")
 
-    def test_a_hint_may_name_a_type_parameter(run):
-        source = """
+
+def test_a_hint_may_name_a_type_parameter(run):
+    source = """
 def same[T](value: T, bank: Bank = None) -> T:
     return value
 
@@ -240,10 +231,11 @@ def same[T](value: T, bank: Bank = None) -> T:
 async def work[T](ctx: StrictContext, value: T) -> T:
     return await ctx.step("same", same, value)
 """
-        assert run(source, value=7)[0].output_value == 7
+    assert run(source, value=7)[0].output_value == 7
 
-    def test_a_type_parameter_hides_a_global_of_its_name(run):
-        source = """
+
+def test_a_type_parameter_hides_a_global_of_its_name(run):
+    source = """
 T = Decimal
 
 @traced
@@ -254,40 +246,23 @@ def same[T](value: T) -> list[T]:
 async def work[T](ctx: StrictContext, value: T):
     seen.extend([value, *await ctx.step("same", same, value)])
 """
-        assert run(source, value="1.5")[1] == ["1.5", "1.5"]
+    assert run(source, value="1.5")[1] == ["1.5", "1.5"]
 
-    def test_a_lambda_in_a_hint_sees_a_type_parameter(run):
-        source = """
+
+def test_a_lambda_in_a_hint_sees_a_type_parameter(run):
+    source = """
 @app.job("work")
 async def work[T](value: Annotated[T, (lambda: T)()]):
     return value
 """
-        assert run(source, value=7)[0].output_value == 7
+    assert run(source, value=7)[0].output_value == 7
 
 
-if sys.version_info >= (3, 13):  # earlier versions of `typing` can mix the two up
-
-    def test_a_quoted_name_in_a_generic_hint_is_not_that_of_another_module(run):
-        source = """
+def test_a_quoted_name_in_a_generic_hint_is_not_that_of_another_module(run):
+    source = """
 @app.job("work")
 async def work[T](value: typing.Optional["Amount"]):
     seen.append(value)
 """
-        assert run("Amount = Decimal" + source, value="1.5")[1] == [Decimal("1.5")]
-        assert run("Amount = str" + source, value="1.5")[1] == ["1.5"]
-
-
-if sys.version_info < (3, 14):  # later versions of `typing` do not remember what a quoted name meant
-
-    def test_an_imported_alias_keeps_the_quoted_name_that_its_module_has_read(run):
-        source = """
-prices = {"Price": Decimal, "typing": typing}
-exec("Prices = typing.List['Price']\\ndef total(prices: Prices): ...", prices)
-typing.get_type_hints(prices["total"])
-Prices, Price = prices["Prices"], str
-
-@app.job("work")
-async def work(value: Prices):
-    seen.extend(value)
-"""
-        assert run(source, value=["1.5"])[1] == [Decimal("1.5")]
+    assert run("Amount = Decimal" + source, value="1.5")[1] == [Decimal("1.5")]
+    assert run("Amount = str" + source, value="1.5")[1] == ["1.5"]

@@ -278,7 +278,9 @@ async def test_a_signed_assertion_names_the_user(
     }
 
     def sign(key: Any = signing_key, algorithm: str = "RS256", kid: str = "1", **changes: Any) -> str:
-        return jwt.encode({**claims, **changes}, key, algorithm, {"kid": kid})
+        return jwt.encode(
+            {**claims, **changes}, key and jwt.Key.load(key, algorithm), algorithm, {"kid": kid}
+        )
 
     settings = {"user_header": "X-Assertion", "jwt_issuer": "https://proxy", "jwt_audience": "tidelog"}
     public = signing_key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

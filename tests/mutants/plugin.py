@@ -72,9 +72,7 @@ class Mutating:
         return f"{subject}, seed {options.seed}, {verdicts.total()} of {population} mutants: {counts}."
 
     def _try(self, mutant: Mutant) -> tuple[str, str]:
-        seen = self._covering(mutant, mutant.lines)
-        # Python 3.11 stops tracing a coroutine once a timeout or a cancellation has passed through it.
-        covering = seen or self._covering(mutant, mutant.coroutine_lines)
+        covering = self._covering(mutant)
         items, left = [], self._options.seconds
         for item in covering:
             if not items or self._seconds[item.nodeid] <= left:
@@ -97,19 +95,19 @@ class Mutating:
                 return "found", f"{test.nodeid[:120]} {fault}"
         if timeouts:
             return "timed out", f"{timeouts[0]} waits with"
-        if not seen:
+        if not covering:
             return "not covered", "no test runs"
         return "survived", f"{passed} of the {len(covering)} tests that run"
 
     def _limit(self, item) -> float:
         return 2 + 3 * self._seconds[item.nodeid]
 
-    def _covering(self, mutant: Mutant, lines: range):
-        """The tests that run some of the lines: quick and near ones first, and from many files."""
+    def _covering(self, mutant: Mutant):
+        """The tests that run some of its lines: quick and near ones first, and from many files."""
         data = CoverageData(str(LINES))
         data.read()
         by_line = data.contexts_by_lineno(str(mutant.path.resolve()))
-        names = {name for line in lines for name in by_line.get(line, ())} & self._items.keys()
+        names = {name for line in mutant.lines for name in by_line.get(line, ())} & self._items.keys()
         costs, taken = {}, Counter()
         for name in sorted(names, key=lambda name: (self._seconds[name], name)):
             file = self._items[name].path

@@ -19,8 +19,6 @@ class Mutant:
     """The qualified name of the outermost function."""
     lines: range
     """From the start of the statement to the end of the change: Python does not trace every line."""
-    coroutine_lines: range
-    """Those of the whole function, if it is async. Otherwise it is empty."""
     source: str
     """The whole file after the change."""
 
@@ -40,13 +38,11 @@ def draw(sources: list[Path], seed: int, count: int) -> tuple[list[Mutant], int]
     mutants = []
     chosen = random.Random(seed).sample(changes, min(count, len(changes)))  # noqa: S311
     positions = {}
-    for path, module, name, function, statement, old, new in chosen:
+    for path, module, name, statement, old, new in chosen:
         if path not in positions:
             positions[path] = MetadataWrapper(module, unsafe_skip_copy=True).resolve(PositionProvider)
         lines = range(positions[path][statement].start.line, positions[path][old].end.line + 1)
-        whole = positions[path][function]
-        coroutine_lines = range(whole.start.line, whole.end.line + 1) if function.asynchronous else range(0)
-        mutants.append(Mutant(path, name, lines, coroutine_lines, module.deep_replace(old, new).code))
+        mutants.append(Mutant(path, name, lines, module.deep_replace(old, new).code))
     return mutants, len(changes)
 
 
@@ -56,7 +52,7 @@ def _changes(node, prefix=""):
             yield from _changes(child.body, f"{prefix}{child.name.value}.")
         elif isinstance(child, libcst.FunctionDef):
             for change in _changes_below(child.body, child):
-                yield prefix + child.name.value, child, *change
+                yield prefix + child.name.value, *change
 
 
 def _changes_below(node, statement):

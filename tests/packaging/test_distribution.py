@@ -58,7 +58,7 @@ def test_the_wheel_has_the_packages_and_is_built_from_the_files_of_the_image(
         *(".css", ".html", ".js", ".svg", ".txt"),  # the dashboard
     }
     assert {f"{PurePosixPath(package).name}/py.typed" for package in PACKAGES} <= files
-    assert (metadata["Name"], metadata["Requires-Python"]) == ("tidelog", ">=3.11")
+    assert (metadata["Name"], metadata["Requires-Python"]) == ("tidelog", ">=3.14")
     assert metadata["License-Expression"] == "Apache-2.0"
     assert "tidelog = tidelog.cli:main" in scripts
 

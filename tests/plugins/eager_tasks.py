@@ -8,7 +8,7 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--eager-tasks", action="store_true", help="use eager tasks; needs Python 3.12 or later")
+    parser.addoption("--eager-tasks", action="store_true", help="use eager tasks")
 
 
 def pytest_configure(config: pytest.Config) -> None:

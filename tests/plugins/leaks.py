@@ -92,7 +92,7 @@ class _Owner:
                 return False
             is_ours = tag == self.tag or process.ppid() == os.getpid()
             return is_ours and process.status() != psutil.STATUS_ZOMBIE
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return False
 
 

@@ -27,7 +27,7 @@ def make_certificate(folder: Path) -> Certificate:
     others = dict.fromkeys([*unused.split(), "encipher_only", "decipher_only"], False)
     builder = (
         x509.CertificateBuilder(issuer_name=name, subject_name=name)
-        # Python 3.13 demands these of an authority.
+        # Python demands these of an authority.
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(digital_signature=True, key_cert_sign=True, **others), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

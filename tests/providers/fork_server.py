@@ -64,7 +64,7 @@ class Fork:
         self._reports.settimeout(seconds)
         try:
             report = self._reports.recv(16)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             raise subprocess.TimeoutExpired(self.args, seconds) from None
         assert report, "The fork server has ended. Its error is on the standard error of the tests."
         return int(report)

@@ -1,7 +1,6 @@
 """What an application leaves in a process: threads, a full pool, a loop policy and gevent's patches."""
 
 import signal
-import sys
 
 import pytest
 from tests.cli.running import begin, is_alive
@@ -138,7 +137,6 @@ def test_up_goes_on_with_a_new_pool(installation):
 
 
 @pytest.mark.main_path
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 def test_a_worker_and_its_client_run_with_eager_tasks(installation):
     code = """
 from tidelog import StrictContext

@@ -145,7 +145,7 @@ class Actor:
                 results = await self.client.enqueue_many(jobs, atomic=is_atomic, timeout=_REPLY_SECONDS)
             except BatchIncomplete as error:
                 results = error.results
-            except (LogUnavailable, BatchUnconfirmed):
+            except LogUnavailable, BatchUnconfirmed:
                 await asyncio.sleep(1)
                 continue
             self.ledger.audit.acknowledged(result for result in results if isinstance(result, str))
@@ -190,7 +190,7 @@ async def awaited_job(actor):
         state = JobState.SUCCEEDED
     except JobFailed as failure:
         state = failure.state
-    except (LogUnavailable, ReplyTimeout, NoProjection, JobPurged):
+    except LogUnavailable, ReplyTimeout, NoProjection, JobPurged:
         return
     except WaitTimeout:  # the client's host was suspended
         if loop.time() < deadline:

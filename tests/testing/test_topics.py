@@ -6,14 +6,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import reduce
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple, TypedDict
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field, SerializeAsAny, computed_field, field_serializer, model_serializer
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypedDict
 
 from tidelog import (
     App,
@@ -254,7 +253,7 @@ class Piece(BaseModel, alias_generator=to_camel, populate_by_name=True):
     kind: Literal["piece"] = "piece"
     net_weight: int = 1
     free_form: dict[str, int] = {"net_weight": 1}
-    inner_piece: "Piece | None" = None
+    inner_piece: Piece | None = None
 
     @field_serializer("net_weight")
     def in_grams(self, kilograms: int) -> int:
@@ -271,7 +270,7 @@ class Bundle(Piece, alias_generator=str.upper):
 
 class Box(BaseModel, alias_generator=to_camel, populate_by_name=True):
     kind: Literal["box"] = "box"
-    packed_in: "Annotated[Box | Crate, Field(discriminator='kind')] | None"
+    packed_in: Annotated[Box | Crate, Field(discriminator="kind")] | None
 
 
 class Crate(Box):

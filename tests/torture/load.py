@@ -151,7 +151,7 @@ class LoadClient:
                 results = await self._client.enqueue_many(batch, timeout=_REPLY_SECONDS)
             except BatchIncomplete as error:
                 results = error.results
-            except (LogUnavailable, KeyStoreUnavailable):
+            except LogUnavailable, KeyStoreUnavailable:
                 await asyncio.sleep(_RETRY_SECONDS)
             for result in results:
                 if isinstance(result, CommandRefused):
@@ -169,7 +169,7 @@ class LoadClient:
                 await asyncio.sleep(_RETRY_SECONDS)
             except ReplyTimeout:
                 continue
-            except (NotCancellable, NotOpen):
+            except NotCancellable, NotOpen:
                 return  # an earlier attempt had its effect; the audit checks that
             else:
                 return

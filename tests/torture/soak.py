@@ -124,7 +124,7 @@ def _process_figures(pid: int) -> Iterator[tuple[str, float]]:
         yield "memory, MB", int((folder / "statm").read_text(encoding="ascii").split()[1]) * _PAGE_MB
         yield "open files", len(list((folder / "fd").iterdir()))
         yield "threads", len(list((folder / "task").iterdir()))
-    except (FileNotFoundError, ProcessLookupError):  # it has just ended
+    except FileNotFoundError, ProcessLookupError:  # it has just ended
         return
 
 

@@ -142,7 +142,7 @@ def ticks_from(expression: str, time_zone: str, next_due: Instant | None) -> Ite
 def _cron(expression: str, time_zone: str) -> Cron | None:
     try:
         return read_cron(expression, time_zone)
-    except (NotACron, UnknownZone):  # A later release may accept more.
+    except NotACron, UnknownZone:  # A later release may accept more.
         return None
 
 

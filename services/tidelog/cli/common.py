@@ -67,7 +67,7 @@ async def current_state(settings: Settings, job_id: str) -> JobState | None:
         async with await Projection.connect(settings.postgres, retry_seconds=0) as projection:
             await catch_up(settings, projection, queue_of(JobId(job_id)))
             job = await projection.job(JobId(job_id))
-    except (TidelogError, OSError):
+    except TidelogError, OSError:
         return None
     return None if job is None else job.state
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import signal
-import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
@@ -67,7 +66,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
                 _run(work, closing)
         except TidelogError as error:
             raise typer.Exit(print_error(error, as_json=kwargs.get("as_json") is True)) from None
-        except (typer.Exit, typer.Abort, BrokenPipeError):
+        except typer.Exit, typer.Abort, BrokenPipeError:
             raise
         except Exception as error:
             logger.debug("Unexpected error", exc_info=True)
@@ -81,7 +80,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
 
     paragraphs = cleandoc(function.__doc__ or "").split("\n\n")
     run.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
-    run.__annotations__ = function.__annotations__  # since Python 3.14, `wraps` loses changes to them
+    run.__annotations__ = function.__annotations__  # `wraps` loses changes to them
     return run
 
 
@@ -139,10 +138,6 @@ def _run(coroutine: Coroutine[None, None, None], closing: ExitStack) -> None:
         await _cancel_tasks(ExitCode.DONE)
 
     reset_signals_in_children()
-    if sys.version_info < (3, 14) and owns_process.is_set():
-        # The loop asks the current policy how to wait for a program. The application may set uvloop's
-        # policy after this loop was created, and that policy has no answer.
-        asyncio.events.get_child_watcher = asyncio.get_event_loop_policy().get_child_watcher
     try:
         closing.enter_context(asyncio.Runner()).run(main())
     except asyncio.CancelledError as error:

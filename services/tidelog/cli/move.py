@@ -124,7 +124,7 @@ async def move_if_in_postgres(settings: Settings) -> None:
         ):
             try:
                 await _move(source, CopyTarget(target, topics, lock, settings.log_retention), settings)
-            except (MoveRefused, TargetInUse):
+            except MoveRefused, TargetInUse:
                 is_used = positions and await has_engine_run(target, topics)
                 if not is_used or await is_of_another_log(projection, target, topics):
                     raise

@@ -48,7 +48,7 @@ class _LossyWriter:
         return memoryview(data).nbytes
 
     def _warn_once(self, reason: str) -> None:
-        if self._has_warned or sys.is_finalizing():  # Python 3.11 would then wait for the thread for ever
+        if self._has_warned:
             return
         self._has_warned = True
         message = "This process drops its %s whenever it cannot write it: %s."

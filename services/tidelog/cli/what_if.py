@@ -108,7 +108,7 @@ def _print(found: WhatIf) -> None:
             (
                 each.key or "(all others)",
                 f"{each.recorded.attempts:,}",
-                *map("{} → {}".format, _cells(each.recorded), _cells(each.simulated)),
+                *map("{} → {}".format, _cells(each.recorded), _cells(each.simulated), strict=True),
             )
             for each in found.keys
         ]

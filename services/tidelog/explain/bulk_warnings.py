@@ -60,7 +60,7 @@ async def count_if_known(projection: Projection, filters: JobFilter, trait: Trai
     """How many jobs have a trait. The role may lack a right for this that the action does not need."""
     try:
         return await projection.read(count_with, filters, trait)
-    except (ProjectionRefused, QueryTimeout):
+    except ProjectionRefused, QueryTimeout:
         return JobCount(0, is_exact=False)
 
 

@@ -64,6 +64,6 @@ def with_bytes(payload: bytes) -> dict[str, Any] | None:
             for part in parents:
                 parent = parent[part]
             parent[last] = b64decode(parent[last], validate=True)
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return None
     return dict(arguments)

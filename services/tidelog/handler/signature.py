@@ -469,7 +469,7 @@ def _field_schemas(model: type[BaseModel]) -> Mapping[str, Schema]:
 def _can_dump(model: BaseModel, field: str) -> bool:
     try:
         from_python(model.model_dump(mode="json", include={field}, warnings=False))
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return False
     return True
 

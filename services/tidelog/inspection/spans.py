@@ -91,7 +91,7 @@ async def offsets_at(log: Log, source: TopicPartition, times: Iterable[Instant])
 
 async def read_span(
     log: Log, source: TopicPartition, offsets: range, is_wanted: Callable[[Record], bool], max_records: int
-) -> AsyncGenerator[Part, None]:
+) -> AsyncGenerator[Part]:
     """Read at most `max_records` records, and decode only the wanted ones. Raises as `scan`."""
     count = 0
     async with aclosing(scan(log, source, offsets.stop, begin=offsets.start)) as batches:

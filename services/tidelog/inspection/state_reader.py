@@ -46,15 +46,13 @@ class StateReader:
         """
         return await self._log.end_offset(self.state, Isolation.UNCOMMITTED)
 
-    async def entries(self, end: int) -> AsyncGenerator[list[Change], None]:
+    async def entries(self, end: int) -> AsyncGenerator[list[Change]]:
         """Yield the entries before an offset, in the order of the log. The last one of a key counts."""
         async with aclosing(self.parts(end)) as parts:
             async for entries, _ in parts:
                 yield entries
 
-    async def parts(
-        self, end: int, *, begin: int | None = None
-    ) -> AsyncGenerator[tuple[list[Change], int], None]:
+    async def parts(self, end: int, *, begin: int | None = None) -> AsyncGenerator[tuple[list[Change], int]]:
         """As `entries`, from the offset `begin` on. Each list comes with the offset after it."""
         async with aclosing(scan(self._log, self.state, end, begin=begin)) as parts:
             async for records, offset in parts:

@@ -24,7 +24,7 @@ _NO_PROGRESS_SECONDS: Final = 25.0
 
 async def scan(
     log: Log, source: TopicPartition, end: int, *, begin: int | None = None
-) -> AsyncGenerator[tuple[list[Record], int], None]:
+) -> AsyncGenerator[tuple[list[Record], int]]:
     """Yield the committed records of a partition in lists, each with the offset after it.
 
     Use `contextlib.aclosing` if you may stop before the end.
@@ -69,7 +69,7 @@ class UnknownEvent(msgspec.Struct):
 
 async def scan_events(
     log: Log, source: TopicPartition, wanted: range
-) -> AsyncGenerator[list[Transition | UnknownEvent], None]:
+) -> AsyncGenerator[list[Transition | UnknownEvent]]:
     """Yield the events of a partition whose sequences are in a range, as far as the log still has them.
 
     Raises:
@@ -107,7 +107,7 @@ async def _find_event(log: Log, source: TopicPartition, sequence: int, end: int)
 
 async def _scan_events(
     log: Log, source: TopicPartition, begin: int, end: int
-) -> AsyncGenerator[list[Transition | UnknownEvent], None]:
+) -> AsyncGenerator[list[Transition | UnknownEvent]]:
     async with aclosing(scan(log, source, end, begin=begin)) as parts:
         async for records, _ in parts:
             if events := [event for record in records if (event := _any_event_in(record)) is not None]:

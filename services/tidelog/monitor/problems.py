@@ -24,8 +24,6 @@ _logger = logging.getLogger(__name__)
 
 MEDIA_TYPE: Final = "application/problem+json"
 _TYPE: Final = "urn:tidelog:problem:"
-_TITLES: Final = {413: "Content Too Large", 414: "URI Too Long", 422: "Unprocessable Content"}
-"""The names of RFC 9110. Python has other names for these statuses before 3.13."""
 _MAX_ERRORS: Final = 20
 STATUS_OF_RESULT: Final = {
     Result.PAYLOAD_TOO_LARGE: 413,
@@ -68,7 +66,7 @@ class Problem(TidelogError):
     @property
     def title(self) -> str:
         """The name of the status."""
-        return _TITLES.get(self.status, HTTPStatus(self.status).phrase)
+        return HTTPStatus(self.status).phrase
 
     def response(self) -> Response:
         """The problem document."""

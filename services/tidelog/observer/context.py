@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from hashlib import blake2b
-from typing import Any, Final, Generic, TypeAlias
-
-from typing_extensions import TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from tidelog.values.codec import ValueCodec
 from tidelog.values.rows import is_guarded

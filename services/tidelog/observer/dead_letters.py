@@ -93,7 +93,7 @@ class DeadLetter:
                 at=parse_instant(headers["at"].decode()),
                 redrives=int(headers["redrives"]),
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
 
@@ -127,7 +127,7 @@ class RedriveRequest:
             match loads(record.value or b""):
                 case {"through": int(through), "actor": str(actor), "at": str(at)}:
                     return cls(headers["observer"].decode(), through, actor, parse_instant(at))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         return None
 

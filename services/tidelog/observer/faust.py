@@ -13,12 +13,12 @@ from faust.serializers.codecs import Codec
 from tidelog.log.kafka.options import DEFAULT_REPLICATION, IDLE_MS, KAFKA_SCHEME, KafkaSecurity
 from tidelog.log.kafka.tls import reloading_context
 from tidelog.log.kafka.tokens import tokens_for
-from tidelog.log.kafka.versions import FOR_FAUST, check_aiokafka
+from tidelog.log.kafka.versions import check_aiokafka
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 from tidelog_events.wire import plain
 
-check_aiokafka("Faust", FOR_FAUST)
+check_aiokafka()
 
 from tidelog.observer.faust_transport import CountingConsumer, CountingTransport  # noqa: E402
 

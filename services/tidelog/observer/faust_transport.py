@@ -221,7 +221,7 @@ class CountingTransport(driver.Transport):
         create = super()._really_create_topic
         try:
             await create(owner, client, topic, partitions, replication, config=configs, **options)
-        except (InvalidConfigurationError, PolicyViolationError):  # a managed cluster has its own minimum
+        except InvalidConfigurationError, PolicyViolationError:  # a managed cluster has its own minimum
             await create(owner, client, topic, partitions, replication, config=own, **options)
         await _wait_for_topic(owner, client, topic)
 

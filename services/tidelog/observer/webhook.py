@@ -232,7 +232,7 @@ def _retry_after(header: str) -> float:
             if _SECONDS.fullmatch(header)
             else parsedate_to_datetime(header).timestamp() - time.time()
         )
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)
 

@@ -36,5 +36,5 @@ def current_user() -> str:
         return name
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # an account without a name, as in many containers
+    except KeyError, OSError:  # an account without a name, as in many containers
         return f"uid-{os.getuid()}"

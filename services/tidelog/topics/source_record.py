@@ -166,7 +166,7 @@ def _json(value: bytes) -> bytes | None:
     """Convert a value to compact JSON. Returns None if it cannot be stored as a field of a payload."""
     try:
         return dumps([loads(value)])[1:-1]
-    except (NotJson, NotStorable):
+    except NotJson, NotStorable:
         return None
 
 

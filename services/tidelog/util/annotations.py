@@ -1,7 +1,7 @@
 """The only place that reads the signatures and type hints of an application's functions.
 
 A hint may be valid only for type checkers, for example if its class is imported under `TYPE_CHECKING`. So
-each hint is resolved by itself, and only if it is needed. Python 3.14 computes the hints of a function
+each hint is resolved by itself, and only if it is needed. Python computes the hints of a function
 together, and the plain `inspect.signature` raises if one fails. Here such a hint stays a forward reference.
 """
 
@@ -9,20 +9,14 @@ from __future__ import annotations
 
 import inspect
 import re
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-    _annotations_of = partial(inspect.get_annotations, format=Format.FORWARDREF)
-else:
-    signature_of, _annotations_of = inspect.signature, inspect.get_annotations
+signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 HINT_ERRORS: Final = (NameError, AttributeError, TypeError)
 _CLASS: Final = re.compile(r"""['"]?((?:\w+\.)*(\w+))(?:\[.*\])?['"]?""")
@@ -30,16 +24,12 @@ _CLASS: Final = re.compile(r"""['"]?((?:\w+\.)*(\w+))(?:\[.*\])?['"]?""")
 
 def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
     """The hints that a function has for these parameters, or for `return`. Raises one of `HINT_ERRORS`."""
-    written = _annotations_of(function)
-    type_parameters = getattr(function, "__type_params__", ())
+    written = get_annotations(function, format=Format.FORWARDREF)
     needed = SimpleNamespace(
         __annotations__={name: written[name] for name in names if name in written},
-        __type_params__=type_parameters,
+        __type_params__=getattr(function, "__type_params__", ()),
     )
-    scope = _globals_of(function)
-    if type_parameters:  # before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself
-        scope = scope | {each.__name__: each for each in type_parameters}
-    return get_type_hints(needed, scope, include_extras=True)
+    return get_type_hints(needed, _globals_of(function), include_extras=True)
 
 
 def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:

@@ -39,23 +39,22 @@ _NAMES: Final = (
 _QUOTE: Final = r"""\\{0,3}["']"""
 """A quotation mark, which may be escaped, as in JSON within a string."""
 _ASSIGNS: Final = rf"(?:{_QUOTE}\]?)?[ \t]{{0,8}}(?:=>|=(?!=)|:(?!:)|%3D)[ \t]{{0,8}}"
-# Without `|(?!)`, a possessive group in Python 3.11.2 keeps the text that its failed last round has read.
 _QUOTED: Final = (
     r"""[\[(]?b?(?:"(?P<double>(?:\\.|[^"\n])*+)|'(?P<single>(?:\\.|[^'\n])*+)"""
-    r"""|\\{1,3}["'](?P<nested>(?:(?!\\{1,3}["']).|(?!))*+))"""
+    r"""|\\{1,3}["'](?P<nested>(?:(?!\\{1,3}["']).)*+))"""
 )
-_WORD: Final = r"""(?P<word>(?:(?![&;,][\w.-]{1,40}=|["'][,:)\]}])\S|(?!))++)"""
+_WORD: Final = r"""(?P<word>(?:(?![&;,][\w.-]{1,40}=|["'][,:)\]}])\S)++)"""
 """An unquoted value. It ends at a space, the next parameter, or the end of the quotes around it."""
 _CLOSING: Final = "\"'.,;)]}>"
 
-_URL: Final = re.compile(r'(?<=://)(?:(?!://)[^\s"<>]|(?!))++')
+_URL: Final = re.compile(r'(?<=://)(?:(?!://)[^\s"<>])++')
 _HOST: Final = re.compile(r"(?:\[[^\]]*+\]|[^:/?#@]*+)(?:(?!:)|:(?:\d++|\{\w*+\})?(?![^/?#,;:.')\]}]))")
 """A host, with or without a port. Anything else after a colon is a password."""
 _SECRETS: Final = (
     rf"(?i:authorization|cookie){_ASSIGNS}(?:{_QUOTED}|(?P<line>.++))",
     r"(?i:bearer)[ \t]{1,8}(?!tokens?\b|auth)(?P<token>[\w.~+/=-]++)",
     rf"[?&](?i:key|appid|sig|auth|(?:x-amz-|x-goog-)?signature)={_WORD}",
-    r"PRIVATE KEY-----(?P<key>(?:(?!-----)[\s\S]|(?!))++)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----)?",
+    r"PRIVATE KEY-----(?P<key>(?:(?!-----)[\s\S])++)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----)?",
     r"(?<![\w-])(?P<jwt>eyJ[\w-]{8,}+\.[\w-]++\.[\w-]*+)",
     r"(?<![\w-])(?:[sr]k_(?:live|test)_|gh[opsur]_|github_pat_|xox[abprs]-)(?P<key>[\w-]{10,}+)",
     r"(?<![\w-])tidelog_(?P<token>[\w-]{43})(?![\w-])",

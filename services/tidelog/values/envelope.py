@@ -73,7 +73,7 @@ class Envelope(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_
             return None
         try:
             found = _DECODER.decode(text)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeError, RecursionError:
             return None
         return found if _are_names(found.key, found.data_key) else None
 

@@ -45,7 +45,7 @@ class Reference(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown
             return None
         try:
             return _DECODER.decode(text)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return None
 
     def matches(self, text: bytes) -> bool:

@@ -606,7 +606,7 @@ def test_the_job_ends_rightly_after_the_suggested_commands(installation, name):
             re.escape(each.lstrip("-").replace("Q", name)).replace(r"\*", r"\S+") for each in case.suggests
         ]
         assert len(commands) == len(expected), commands
-        assert all(map(re.fullmatch, expected, commands)), commands
+        assert all(map(re.fullmatch, expected, commands, strict=True)), commands
         q.fix()
         case.fix(q)
         chosen = [command for command, each in zip(commands, case.suggests, strict=True) if each[0] != "-"]

@@ -32,7 +32,7 @@ async def test_a_slow_branch_takes_only_one_place_of_the_limit(shop, kind):
                 else ctx.call(name, shop.child.job(name, seconds))
             )
 
-        await ctx.gather(*map(branch, "abcde", (25, 10, 10, 10, 1)), limit=2)
+        await ctx.gather(*map(branch, "abcde", (25, 10, 10, 10, 1), strict=True), limit=2)
 
     assert ((await shop.run(handler)).state, shop.effects) == ("Succeeded", list("bcaed"))
 

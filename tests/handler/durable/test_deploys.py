@@ -359,7 +359,7 @@ async def test_a_removed_step_of_an_except_block_must_be_declared_like_any_other
                     await ctx.wait_for("answer", timeout=0)
                 else:
                     int("no number")
-            except (StepFailed, SignalTimeout, ValueError):
+            except StepFailed, SignalTimeout, ValueError:
                 if tells:
                     await ctx.step("tell-support", shop.do, "tell")
             await ctx.wait_for("paid", timeout=DAY)

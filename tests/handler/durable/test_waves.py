@@ -50,7 +50,7 @@ async def test_no_step_returns_before_the_reply_and_later_ones_share_the_next_re
         async def branch(number, name):
             returned.append(await ctx.step(name, shop.do, name, max(number - 59, 0) / 100))
 
-        await ctx.gather(*map(branch, range(100), NAMES))
+        await ctx.gather(*map(branch, range(100), NAMES, strict=True))
 
     wire.fault = lambda replies: asyncio.sleep(2, replies)
     h = await shop.start(handler)

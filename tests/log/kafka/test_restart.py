@@ -41,7 +41,7 @@ class Journal:
             ]
             try:
                 await writer.append(batch, timeout=3)
-            except (OutcomeUnknown, LogUnavailable):
+            except OutcomeUnknown, LogUnavailable:
                 self.unknown.append(name)
                 await writer.close()
                 writer = await self._open()

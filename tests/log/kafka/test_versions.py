@@ -14,18 +14,17 @@ from packaging.requirements import Requirement
 from tests.cli.running import Installation
 
 from tidelog.log.kafka.patches.requests import StableOffsetsRequest
-from tidelog.log.kafka.versions import FOR_FAUST, FOR_TIDELOG
+from tidelog.log.kafka.versions import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
-NOT_INSTALLED = [each for each in FOR_TIDELOG if not aiokafka.__version__.startswith(f"{each}.")]
+NOT_INSTALLED = [each for each in SUPPORTED if not aiokafka.__version__.startswith(f"{each}.")]
 
 
-def test_an_extra_allows_exactly_the_supported_versions():
+def test_the_extra_allows_exactly_the_supported_versions():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    for extra, supported in (("kafka", FOR_TIDELOG), ("faust", FOR_FAUST)):
-        requirements = map(Requirement, project["optional-dependencies"][extra])
-        [allowed] = (each.specifier for each in requirements if each.name == "aiokafka")
-        assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == supported
+    requirements = map(Requirement, project["optional-dependencies"]["kafka"])
+    [allowed] = (each.specifier for each in requirements if each.name == "aiokafka")
+    assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == SUPPORTED
 
 
 @pytest.mark.parametrize("version", ["0.13.0", "0.16.0b1", "0.140.0", "1.14.0"])
@@ -39,10 +38,10 @@ def test_a_command_names_the_supported_versions(version, tmp_path, monkeypatch):
     )
 
 
-def test_faust_names_the_version_that_it_needs():
-    code = "import aiokafka; aiokafka.__version__ = '0.15.0'; import tidelog.observer.faust"
+def test_faust_names_the_supported_versions():
+    code = "import aiokafka; aiokafka.__version__ = '0.16.0'; import tidelog.observer.faust"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert "Faust needs aiokafka 0.14, but 0.15.0 is installed" in done.stderr
+    assert "Tidelog needs aiokafka 0.14 or 0.15, but 0.16.0 is installed" in done.stderr
 
 
 def test_tagged_fields_of_a_later_broker_are_skipped():
@@ -66,6 +65,4 @@ def test_the_log_sources_and_sinks_work_with_another_version(version, tmp_path):
         subprocess.run([sys.executable, *arguments], cwd=ROOT, env=env, check=True)
 
     python("-c", f"import aiokafka; assert aiokafka.__version__.startswith('{version}.')")
-    with_faust = () if version in FOR_FAUST else ("test_faust.py", "test_credentials.py")
-    ignored = [f"--ignore=tests/log/kafka/{name}" for name in with_faust]
-    python("-m", "pytest", "-q", "-m", "needs_kafka and not long", *ignored, "tests/log", "tests/topics")
+    python("-m", "pytest", "-q", "-m", "needs_kafka and not long", "tests/log", "tests/topics")

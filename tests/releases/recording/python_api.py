@@ -49,7 +49,7 @@ def describe(names):
         module, _, name = path.rpartition(".")
         try:
             found = getattr(import_module(module), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
         surface[f"import {path}"] = _traits(found, hidden) if isinstance(found, type) else []
         if isinstance(found, type):

@@ -441,7 +441,7 @@ async def test_a_takeover_that_was_suspended_while_it_read_starts_again(
         await house.ask(enqueue("q/a", command_id="1"))
     now = time.time()
 
-    async def suspended(*arguments: Any, begin: int | None) -> AsyncGenerator[Any, None]:
+    async def suspended(*arguments: Any, begin: int | None) -> AsyncGenerator[Any]:
         async for part in scan(*arguments, begin=begin):
             yield part
         monkeypatch.setattr("time.time", lambda: now + 3_500)

@@ -189,7 +189,7 @@ async def test_jobs_may_change_while_they_are_loaded(
     await house.until_entry("q/a")
     await enqueue(house, "b")  # its entry comes later
 
-    async def change_first(*arguments: Any) -> AsyncGenerator[list[Transition], None]:
+    async def change_first(*arguments: Any) -> AsyncGenerator[list[Transition]]:
         await run_all(house, "failed", fail=True)
         house.clock.advance(3_600)
         await house.ask(
@@ -295,7 +295,7 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
     loads: list[Any] = []
     may_end = asyncio.Event()
 
-    async def load_slowly(*arguments: Any) -> AsyncGenerator[list[Transition], None]:
+    async def load_slowly(*arguments: Any) -> AsyncGenerator[list[Transition]]:
         loads.append(arguments)
         await may_end.wait()
         async for events in scan_events(*arguments):

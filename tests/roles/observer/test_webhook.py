@@ -68,7 +68,7 @@ async def receiving(
             while is_endless:
                 writer.write(b"x" * 4_096)
                 await writer.drain()
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass  # the client has read enough, or has timed out
         finally:
             writer.close()

@@ -381,7 +381,7 @@ def test_a_payload_keeps_its_computed_fields():
 
 def test_a_model_may_be_completed_after_the_declaration():
     class Parent(BaseModel):
-        child: "Child"
+        child: Child
 
     job = handler(Parent, result=Parent)
 

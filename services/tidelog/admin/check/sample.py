@@ -57,7 +57,7 @@ class Sampler:
         index: list[LastEnqueue],
         now: Instant,
         days: int,
-    ) -> AsyncGenerator[list[Enqueued], None]:
+    ) -> AsyncGenerator[list[Enqueued]]:
         """Yield the sample. It leaves out jobs of schedules, and jobs that were seen to be quarantined."""
         count = await self._log.partitions(self._topic)
         index = [each for each in index if self._is_wanted(each.queue, each.wire_name)]

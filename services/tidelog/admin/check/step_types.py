@@ -75,7 +75,7 @@ def step_calls(definition: AnyJobDefinition) -> tuple[list[StepCall], bool]:
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
         variables = {**function.__builtins__, **function.__globals__}
         variables |= inspect.getclosurevars(function).nonlocals
-    except (AttributeError, OSError, SyntaxError, TypeError, ValueError):
+    except AttributeError, OSError, SyntaxError, TypeError, ValueError:
         return [], False
     nodes = list(ast.walk(tree))
     for name in (*function.__code__.co_varnames, *function.__code__.co_cellvars, *map(_bound_name, nodes)):
@@ -150,7 +150,7 @@ def _returns(kind: StepKind, arguments: list[ast.expr], variables: Mapping[str, 
                 found = return_hint(found) if kind is StepKind.STEP else found
     except UnfitValue:
         raise
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return None
     return value_type(found)
 

@@ -99,7 +99,7 @@ async def copy_input(
     return begin, end
 
 
-async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> AsyncGenerator[Record, None]:
+async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> AsyncGenerator[Record]:
     """Yield a partition's committed records, or nothing if it does not exist: mirrors may lack topics."""
     topic = (await log.describe_topics([tp.topic])).get(tp.topic)
     if topic is not None and tp.partition < topic.partitions and (end := await log.end_offset(tp)):

@@ -158,7 +158,7 @@ def _is_suitable(path: Path) -> bool:
             and path.stat().st_size <= MAX_FILE_BYTES
             and os.access(path, os.R_OK)
         )
-    except (OSError, UnicodeEncodeError):
+    except OSError, UnicodeEncodeError:
         return False
 
 

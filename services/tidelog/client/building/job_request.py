@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias, TypeVar
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
 from tidelog.encryption import Encryption
@@ -16,7 +14,7 @@ from tidelog_events.retry import RetryPolicy
 if TYPE_CHECKING:
     from tidelog.settings import Settings
 
-R_co = TypeVar("R_co", covariant=True, default=Any)  # typing has no defaults before Python 3.13
+R_co = TypeVar("R_co", covariant=True, default=Any)
 OutputT = TypeVar("OutputT", default=Any)
 
 

@@ -68,7 +68,7 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
         """Parse a token. Raises `InvalidCommand` unless it belongs to this action and filter."""
         try:
             snapshot = msgspec.json.decode(urlsafe_b64decode(text + "=" * (-len(text) % 4)), type=cls)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidCommand("snapshot", "snapshot must come from a dry run, unchanged") from None
         if snapshot.question != _question(action, filters):
             raise InvalidCommand("snapshot", "snapshot belongs to a dry run with another action or filter")

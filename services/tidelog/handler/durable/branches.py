@@ -7,9 +7,7 @@ from collections import deque
 from collections.abc import Coroutine, Iterator, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
-
-from typing_extensions import TypedDict
+from typing import Any, TypeAlias, TypedDict
 
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.calls import AskedCall

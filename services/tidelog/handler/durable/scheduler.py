@@ -48,7 +48,7 @@ _POLL_SECONDS: Final = 2.0
 
 
 @coroutine
-def _hand_over(awaited: StrictOperation | Fork) -> Generator[StrictOperation | Fork, None, None]:
+def _hand_over(awaited: StrictOperation | Fork) -> Generator[StrictOperation | Fork]:
     yield awaited
 
 

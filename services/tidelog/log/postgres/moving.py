@@ -198,7 +198,7 @@ class MovingLog(PostgresLog):
                     # Before the snapshot. The cleaner must not join spans that this one does not see.
                     await connection.execute("LOCK TABLE tidelog_log.blocks IN SHARE MODE")
                     return await connection.fetch(_PUBLISH, ids, PUBLISHED_AT_ONCE)
-            except (asyncpg.SerializationError, asyncpg.UniqueViolationError):
+            except asyncpg.SerializationError, asyncpg.UniqueViolationError:
                 return None  # a reader gave out offsets at the same time
 
         for _ in range(_SNAPSHOT_TRIES):

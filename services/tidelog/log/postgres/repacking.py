@@ -126,7 +126,7 @@ class Repacker:
         run: _RowSpan | None = None
         self.kept = 0
         async for row in self.rows(begin, end):
-            kept = row.length if keep is None else sum(map(keep, *row.keys()))
+            kept = row.length if keep is None else sum(map(keep, *row.keys(), strict=True))
             self.kept += kept
             is_stale = kept < row.length
             is_full = row.is_block and (row.size >= _FULL_BYTES or row.length >= _FULL_RECORDS)
@@ -157,7 +157,7 @@ class Repacker:
         if run.gains:
             records = await self._read(run)
             if keep is not None:
-                stays = [*map(keep, records.offsets, records.contents)]
+                stays = [*map(keep, records.offsets, records.contents, strict=True)]
                 records = Unpacked._make([*compress(column, stays)] for column in records)
             await self._replace(run, [records] if records.offsets else [])
 

@@ -35,8 +35,7 @@ _HIDDEN: Final = "(hidden)"
 _TRY: Final = re.compile(r"(?:try \d+ of event [\d-]+ failed: )?")
 """What an observer puts before the error of the event that it retries."""
 _CLASS: Final = re.compile(
-    r"(?:[A-Za-z_][\w<>]*+(?:\.[\w<>]++|(?!))++|[A-Z]\w*+)(?=: |$)|Lease expired|the lease expired$",
-    re.ASCII,  # `util/redaction.py` explains `|(?!)`
+    r"(?:[A-Za-z_][\w<>]*+(?:\.[\w<>]++)++|[A-Z]\w*+)(?=: |$)|Lease expired|the lease expired$", re.ASCII
 )
 
 

@@ -196,7 +196,7 @@ class Gate:
     def _is_proxy(self, scope: ASGIScope) -> bool:
         try:
             peer = ip_address(scope["client"][0])
-        except (TypeError, ValueError):  # a Unix socket, or a test
+        except TypeError, ValueError:  # a Unix socket, or a test
             return False
         return any(peer in network for network in self._proxies)
 

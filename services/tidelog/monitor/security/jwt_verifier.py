@@ -62,7 +62,7 @@ class JwtVerifier:
                 leeway=_CLOCKS_SECONDS,
                 options={"require": ["exp", "iss", "aud", "sub"]},
             )
-        except (jwt.PyJWKClientConnectionError, OSError, ValueError):
+        except jwt.PyJWKClientConnectionError, OSError, ValueError:
             raise Problem(
                 503,
                 f"{self._keys.uri} does not respond with the keys of the sign-in proxy. Try again later.",

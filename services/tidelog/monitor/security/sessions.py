@@ -48,7 +48,7 @@ class Sessions:
                 has_ended = await (await self._connections.projection()).read(has_session_ended, session)
                 if not has_ended:
                     await self._save()
-        except (ProjectionError, TimeoutError):
+        except ProjectionError, TimeoutError:
             return session in self._known
         if has_ended:
             self._known.pop(session, None)

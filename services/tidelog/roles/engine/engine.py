@@ -367,7 +367,7 @@ class Engine:
                 self.counters.outcome_unknown += 1
                 cause = error
                 self._log_failure(partition, error)
-            except (LogMoved, ForeignState):
+            except LogMoved, ForeignState:
                 raise
             except TidelogError as error:
                 self.counters.failures += 1

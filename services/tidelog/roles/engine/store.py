@@ -57,8 +57,8 @@ try:
     from rocksdict import BlockBasedOptions, Cache, DBCompressionType, Options, Rdict, ReadOptions, WriteBatch
 except ModuleNotFoundError as error:
     raise TidelogError(
-        "An engine needs the package rocksdict, which comes with Tidelog only on Python 3.11 to 3.14. Run "
-        "this command with one of those. Clients and workers may use a later Python."
+        "An engine needs the package rocksdict, which comes with Tidelog only on Python 3.14. Run "
+        "this command with that version. Clients and workers may use a later Python."
     ) from error
 
 logger = logging.getLogger("tidelog.engine")

@@ -223,6 +223,6 @@ class Deliveries:
             self._producer = self._producer or await self.log.producer()
             try:
                 await self._producer.append([record], timeout=_APPEND_SECONDS)
-            except (LogUnavailable, OutcomeUnknown):
+            except LogUnavailable, OutcomeUnknown:
                 await self.close()
                 raise

@@ -349,6 +349,6 @@ async def _search_window(
 def _event_in(record: Record) -> JobEvent | Purged | None:
     try:
         event = decode_transition(record.value)
-    except (Undecodable, UnknownVersion):
+    except Undecodable, UnknownVersion:
         return None  # it is reported when it is delivered itself
     return event if isinstance(event, (JobEvent, Purged)) else None

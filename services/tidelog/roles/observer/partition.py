@@ -81,7 +81,7 @@ class PartitionConsumer:
         """The time of the first event that is not resolved. Thread-safe."""
         try:
             event = decode_transition(self._waiting[0].value)
-        except (IndexError, Undecodable, UnknownVersion):
+        except IndexError, Undecodable, UnknownVersion:
             return None
         return None if event is None else event.at
 

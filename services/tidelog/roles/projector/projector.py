@@ -196,7 +196,7 @@ class Projector:
             # After `OffsetOutOfRange`, `_open` finds the partition and stops it.
             except (ProjectionUnavailable, OffsetOutOfRange) as error:
                 await self._back_off(stop, error)
-            except (_PositionChanged, BatchesLost):
+            except _PositionChanged, BatchesLost:
                 _logger.info(
                     "A rebuild, a crash or another projector changed the position in Postgres. Continuing"
                     " from there."

@@ -123,7 +123,7 @@ def _difference_of_values(sent: Any, received: Any) -> Loss | None:
 def _equal(one: Any, other: Any) -> bool:
     try:
         return bool(one == other or (one != one and other != other))  # NaN
-    except (TypeError, ValueError):  # the arrays of NumPy and its kin compare item by item
+    except TypeError, ValueError:  # the arrays of NumPy and its kin compare item by item
         return type(one) is type(other) and difference(list(one), list(other)) is None
 
 
@@ -208,7 +208,7 @@ def is_json(value: object, dumped: object) -> bool:
     """Whether a value is plain JSON already, so that its dump has lost nothing."""
     try:
         return bool(dumped == value)
-    except (TypeError, ValueError):  # see `_equal`
+    except TypeError, ValueError:  # see `_equal`
         return False
 
 

@@ -10,13 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeAliasType, TypeVar
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 from pydantic import BaseModel
-from typing_extensions import TypeAliasType
 
 from tidelog import (
     App,

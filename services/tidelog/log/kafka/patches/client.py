@@ -229,7 +229,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """As `EpochLog.epoch_end`. Raises `KafkaError`."""
         try:
             response = await self.send(leader, OffsetForLeaderEpochRequest(*tp, epoch))
-        except (IncompatibleBrokerVersion, NotImplementedError):
+        except IncompatibleBrokerVersion, NotImplementedError:
             # The broker does not support this request, or not in this version.
             return None
         ((_, ((code, _, _, end),)),) = response.topics
