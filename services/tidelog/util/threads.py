@@ -114,8 +114,14 @@ class LoopThread(Generic[T]):
             self._loop.call_soon_threadsafe(call)
 
     async def run(self, work: Coroutine[Any, Any, R]) -> R:
-        """Run another coroutine on the loop, which must be open. A cancellation cancels it."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        """Run another coroutine on the loop, which must be open. A cancellation cancels it.
+
+        The caller continues only after the calls that the coroutine has sent to the caller's loop.
+        """
+        ended = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        if ended.done():  # awaiting it would not give those calls a turn
+            await asyncio.sleep(0)
+        return await ended
 
     def spawn(
         self, work: Callable[[], Coroutine[Any, Any, None]]
