@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import FunctionType
@@ -222,7 +222,9 @@ def _find_server(data: Path) -> PostgresServer:
             f"of that package with Postgres {major}, such as the one that you had before. Or start your own "
             f"Postgres {major} on that folder, and set TIDELOG_POSTGRES to its address"
         )
-    server = PostgresServer(data, cleanup_mode=None, postgres_version=major)
+    # Under root, the package creates the account. A second `useradd` at the same time would change its id.
+    with _locked(Path("/etc")) if os.geteuid() == 0 else nullcontext():
+        server = PostgresServer(data, cleanup_mode=None, postgres_version=major)
     if os.geteuid() == 0 and data.stat().st_uid != 0 and (data / "PG_VERSION").exists():
         with suppress(KeyError):  # the owner has no name here, as in a new container
             server.system_user = data.owner()  # `sudo` must not take the data away from its owner
@@ -231,7 +233,7 @@ def _find_server(data: Path) -> PostgresServer:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Let one process at a time start the server."""
+    """Let one process at a time run the block for this folder."""
     import fcntl  # Windows lacks it, and its clients import this module
 
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
