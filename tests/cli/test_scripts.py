@@ -56,8 +56,9 @@ print("done")
 
 
 def test_a_script_uses_the_synchronous_client(running: Installation) -> None:
+    about_fork = "ignore:This process (pid=:DeprecationWarning:__main__"  # the script forks on purpose
     done = subprocess.run(
-        [sys.executable, "-W", "default", "-c", SCRIPT],
+        [sys.executable, "-W", "default", "-W", about_fork, "-c", SCRIPT],
         cwd=running.folder,
         env={**os.environ, **running.variables},
         capture_output=True,

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import socket
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
 
+from tests.cli.running import is_alive
 from tests.providers.hosts import Host
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import server_folder
@@ -220,13 +221,13 @@ class Postgres:
         server = self._pid()
         _signal(server, signal.SIGSTOP)  # first, so that it starts no more children
         # The children as well: they would hold the shared memory for a while.
-        processes = [os.pidfd_open(pid) for pid in [server, *_children(server)]]
-        for process in processes:
-            signal.pidfd_send_signal(process, signal.SIGKILL)
-        for process in processes:
-            if not select.select([process], [], [], _CRASH_SECONDS)[0]:
+        pids, deadline = [server, *_children(server)], time.monotonic() + _CRASH_SECONDS
+        for pid in pids:
+            _signal(pid, signal.SIGKILL)
+        while any(map(is_alive, pids)):
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"PostgreSQL (process {server}) did not end within {_CRASH_SECONDS:g} s")
-            os.close(process)
+            time.sleep(0.01)
 
 
 @contextmanager

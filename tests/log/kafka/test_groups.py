@@ -37,7 +37,7 @@ async def test_a_member_that_cannot_get_an_event_loop_says_so(
         raise OSError(EMFILE, "Too many open files")
 
     with monkeypatch.context() as patch:
-        patch.setattr(asyncio.get_event_loop_policy(), "new_event_loop", fail)
+        patch.setattr(asyncio, "new_event_loop", fail)
         async with asyncio.timeout(SECONDS):
             with pytest.raises(LogUnavailable, match="Too many open files"):
                 await log.join(topic, topic)
