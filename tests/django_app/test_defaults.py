@@ -9,10 +9,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memor
 TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}
 """
 TASKS = """
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 from tidelog import JobContext
 from tidelog.django import app
 

@@ -20,7 +20,7 @@ QUERY = """
     connection.cursor().execute("SELECT 1")
 """
 TASK = """
-    from django_tasks import task
+    from django.tasks import task
 
     @task
     def welcome():

@@ -22,7 +22,7 @@ from tidelog import App, Settings
 TASKS = """
     import time
     from django.contrib.auth.models import User
-    from django_tasks import task
+    from django.tasks import task
 
     @task
     def welcome(name):

@@ -14,6 +14,7 @@ from tests.cli.running import SECONDS, STOP_SECONDS, Installation
 from tests.providers.waiting import wait_until
 
 APP = """\
+import io
 import sys
 
 from tidelog import App, Retry
@@ -28,7 +29,7 @@ def say(text: str) -> None:
     sys.stdout.reconfigure(encoding="utf-8")
     print(text)
     print(text, file=sys.stderr)
-    sys.stdout.buffer.write(text.encode() * 10_000)
+    sys.stdout.buffer.write(text.encode() * (io.DEFAULT_BUFFER_SIZE // len(text) + 1))  # too much to buffer
     print("left for the exit", end="")
 """
 

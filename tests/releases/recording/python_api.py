@@ -7,6 +7,7 @@ import inspect
 import re
 import sys
 import textwrap
+from annotationlib import Format, get_annotations
 from functools import cache
 from importlib import import_module
 
@@ -68,7 +69,7 @@ def _traits(cls, hidden):
 
     members = [f"{member.name}={member.value}" for member in cls] if issubclass(cls, enum.Enum) else []
     for base in _ours(cls):
-        members += [*vars(base), *vars(base).get("__annotations__", ()), *_assigned_attributes(base)]
+        members += [*vars(base), *get_annotations(base, format=Format.STRING), *_assigned_attributes(base)]
     traits = {name for name in members if not name.startswith(("_", "model_")) and name not in hidden}
     traits |= {name for name in ("__aenter__", "__enter__", "__aiter__", "__iter__") if name in members}
     for base in cls.__mro__[1:-1]:

@@ -15,7 +15,9 @@ from pathlib import Path
 
 import asyncpg
 import typer.main
+from fastapi.routing import APIRoute
 from mcp import Client
+from starlette.routing import Route
 from tests.releases.recording import python_api
 from typer.testing import CliRunner
 
@@ -89,7 +91,9 @@ def routes():
     surface = {
         f"page {route.path_format}": []
         for route in app.routes
-        if type(route).__name__ == "Route" and (route.path == "/mcp" or "GET" in route.methods)
+        if isinstance(route, Route)
+        and not (isinstance(route, APIRoute) and route.include_in_schema)
+        and (route.path == "/mcp" or "GET" in route.methods)
     }
     document = app.openapi()
     for path, methods in document["paths"].items():
