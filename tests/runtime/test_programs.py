@@ -53,13 +53,22 @@ def executor() -> None:
         pool.submit(os.system, script("executor")).result()
 
 
+@app.job("process", queue="video")
+def process() -> None:
+    child = multiprocessing.Process(target=time.sleep, args=[600])
+    child.start()
+    os.system(f"echo {child.pid} > process.new; mv process.new process.pid")
+    child.join()
+
+
 @app.job("pool", queue="video")
 def pool() -> None:
     with multiprocessing.Pool(2) as pool:
         pool.apply(os.system, [script("pool")])
         time.sleep(600)
 """
-KINDS = ["run", "system", "spawn", "executor", "pool"]
+FORK_SERVER = "import multiprocessing.forkserver as server; server.ensure_running()"
+KINDS = ["run", "system", "spawn", "executor", "process", "pool"]
 
 
 @pytest.fixture
@@ -75,10 +84,11 @@ def pid_of(tmp_path):
             os.kill(pid, signal.SIGKILL)
 
 
-def test_up_kills_the_programs_of_its_interrupted_handlers(tmp_path, pid_of):
+@pytest.mark.parametrize("earlier", ["", FORK_SERVER], ids=["first pool", "later pool"])
+def test_up_kills_the_programs_of_its_interrupted_handlers(tmp_path, pid_of, earlier):
     site = Installation.at(tmp_path)
     with (tmp_path / "shop.py").open("a") as file:
-        file.write(APP)
+        file.write(APP + earlier)
     with site.start("up", "shop:app", "--grace-seconds=1", "--no-monitor") as up:
         up.expect("Tidelog is up")
         with site.start("projector") as projector:  # it shares the embedded Postgres

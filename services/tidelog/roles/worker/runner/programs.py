@@ -64,17 +64,19 @@ def kill_programs(handlers: Mapping[JobId, float], *, owns_process: bool) -> Non
         children[process.parent].append(process)
     recorded = dict(_recorded())
     pids = {pid for pid, job_id in recorded.items() if job_id in handlers}
+    helpers = {child.pid for child in children[os.getpid()] if _is_helper(child.pid)}
     if owns_process:
         since = min(handlers.values())
-        unknown = [child for child in children[os.getpid()] if child.pid not in recorded]
+        parents = os.getpid(), *helpers  # the fork server starts the processes of `multiprocessing`
+        unknown = [child for parent in parents for child in children[parent] if child.pid not in recorded]
         pids.update(child.pid for child in unknown if child.started_by >= since)
-    left, pooled, killed = sorted(pids), _pooled(), 0
+    left, spared, killed = sorted(pids), helpers | _pooled(), 0
     while left:  # parents first, so that no script continues with its next command
         pid = left.pop()
         with suppress(OSError):  # it has ended, or belongs to another account
             if os.getsid(pid) == os.getsid(0):
                 left += [child.pid for child in children[pid]]
-                if pid not in pooled and not _is_helper(pid):
+                if pid not in spared:
                     os.kill(pid, signal.SIGKILL)
                     killed += 1
     if killed:
