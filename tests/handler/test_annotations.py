@@ -266,3 +266,17 @@ async def work[T](value: typing.Optional["Amount"]):
 """
     assert run("Amount = Decimal" + source, value="1.5")[1] == [Decimal("1.5")]
     assert run("Amount = str" + source, value="1.5")[1] == ["1.5"]
+
+
+@pytest.mark.parametrize("handler", ["functools.partial(charge, 1)", "Till()"])
+def test_a_handler_whose_hints_would_be_lost_is_refused(run, handler):
+    source = f"""
+def charge(till: int, amount: Decimal): ...
+
+class Till:
+    def __call__(self, amount: Decimal): ...
+
+app.job("work")({handler})
+"""
+    with pytest.raises(DefinitionError, match="Wrap it in a function"):
+        run(source, amount="1.5")

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Annotated, Any, Final, TypeAlias
 
 from pydantic import (
@@ -386,6 +386,12 @@ class HandlerSignature:
 
 def check_handler(function: Callable[..., object], arguments: list[inspect.Parameter], what: str) -> None:
     """Raise `DefinitionError` unless a worker can call the function with these arguments, for a result."""
+    inner = inspect.unwrap(function)
+    if isinstance(inner, partial) or not (inspect.isroutine(inner) or inspect.isclass(inner)):
+        raise DefinitionError(
+            f"The handler of {what} is a {type(inner).__name__} object, whose type hints cannot be read. "
+            "Wrap it in a function."
+        )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
     if problem := hidden_coroutine(function):
