@@ -15,6 +15,7 @@ from typing import ClassVar, Final, Self
 
 from tidelog_postgres.embedded_server import USERS_LOCK, ServerFolder
 from tidelog_postgres.errors import EmbeddedPostgresError, ProjectionUnavailable
+from tidelog_postgres.paths import is_missing
 
 _PREFIX: Final = "embedded:"
 
@@ -38,7 +39,7 @@ def embedded_folder(address: str) -> Path | None:
 def require_server(address: str) -> None:
     """Raise `ProjectionUnavailable` if this is an embedded server that was never created."""
     folder = embedded_folder(address)
-    if folder is not None and not folder.exists():
+    if folder is not None and is_missing(folder):
         raise ProjectionUnavailable(
             f"There is no Postgres at {address}. Create it with `tidelog up` or `tidelog init`, change to "
             "the right directory, or set TIDELOG_POSTGRES."

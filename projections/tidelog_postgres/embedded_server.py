@@ -223,12 +223,22 @@ def _find_server(data: Path) -> PostgresServer:
             f"Postgres {major} on that folder, and set TIDELOG_POSTGRES to its address"
         )
     # Under root, the package creates the account. A second `useradd` at the same time would change its id.
-    with _locked(Path("/etc")) if os.geteuid() == 0 else nullcontext():
+    with _locked(Path("/etc")) if os.geteuid() == 0 and not _has_account() else nullcontext():
         server = PostgresServer(data, cleanup_mode=None, postgres_version=major)
     if os.geteuid() == 0 and data.stat().st_uid != 0 and (data / "PG_VERSION").exists():
         with suppress(KeyError):  # the owner has no name here, as in a new container
             server.system_user = data.owner()  # `sudo` must not take the data away from its owner
     return server
+
+
+def _has_account() -> bool:
+    import pwd  # Windows lacks it
+
+    try:
+        pwd.getpwnam("pgserver")
+    except KeyError:
+        return False
+    return True
 
 
 @contextmanager

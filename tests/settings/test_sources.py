@@ -119,3 +119,10 @@ def test_a_path_may_be_an_object_and_a_misspelt_argument_is_refused(folder):
     with pytest.raises(SettingsError, match="'postgress' of Settings is not a setting") as refusal:
         Settings(postgress="postgresql://ann:sesame@db")
     assert "sesame" not in str(refusal.value)
+
+
+def test_a_file_that_cannot_be_reached_is_not_taken_for_missing(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tidelog.toml").symlink_to("tidelog.toml")  # unlike a closed folder, it stops root too
+    with pytest.raises(SettingsError, match=r"tidelog\.toml cannot be read: .*symbolic links"):
+        Settings()

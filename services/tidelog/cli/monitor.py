@@ -19,6 +19,7 @@ from tidelog.cli.progress import TERMINAL
 from tidelog.runtime.monitor_role import DEFAULT_HOST, DEFAULT_PORT, open_monitor
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.usage import current_user, missing_package
+from tidelog_postgres.paths import is_missing
 
 if TYPE_CHECKING:
     pass
@@ -71,7 +72,7 @@ async def _link(host: str, port: int) -> None:
 
     settings = read_settings()
     access_file = AccessFile(settings.monitor_access)
-    if not access_file.path.exists():
+    if is_missing(access_file.path):
         raise UsageError(
             f"There is no {access_file.path}, with which the monitor signs links. Run this command in the "
             "folder in which the monitor was started."

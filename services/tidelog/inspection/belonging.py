@@ -19,6 +19,7 @@ from tidelog_postgres.address import shown
 from tidelog_postgres.embedded import embedded_folder
 from tidelog_postgres.errors import ProjectionRefused
 from tidelog_postgres.exclusive import exclusive
+from tidelog_postgres.paths import is_missing
 from tidelog_projections.projection import Projection
 from tidelog_projections.versions import SWAP_LOCK
 
@@ -153,7 +154,7 @@ async def _offsets_in_tables(settings: Settings) -> Mapping[int, int] | None:
         return {row["partition"]: row["next_offset"] for row in await connection.fetch(_POSITIONS)}
 
     folder = embedded_folder(settings.postgres)
-    if folder is not None and not folder.exists():
+    if folder is not None and is_missing(folder):
         return None
     async with await Projection.connect(settings.postgres) as projection:
         return await projection.postgres.run(read)

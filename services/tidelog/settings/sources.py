@@ -10,6 +10,7 @@ from typing import Final
 from tidelog.settings.errors import SettingsError
 from tidelog.settings.project import current_project
 from tidelog_events.spellings import NotUtf8, decode_text
+from tidelog_postgres.paths import is_missing
 
 SETTINGS_FILE: Final = "tidelog.toml"
 PREFIX: Final = "TIDELOG_"
@@ -24,10 +25,12 @@ def read_settings_file() -> dict[str, object]:
     """Return the values in `tidelog.toml`, if the file exists. Raises `SettingsError`."""
     path = Path(SETTINGS_FILE)
     try:
-        return tomllib.loads(decode_text(path.read_bytes())) if path.is_file() else {}
+        return {} if is_missing(path) else tomllib.loads(decode_text(path.read_bytes()))
     except NotUtf8 as error:
         raise SettingsError(f"{SETTINGS_FILE} is {error}.") from None
-    except (tomllib.TOMLDecodeError, OSError) as error:
+    except OSError as error:
+        raise SettingsError(f"{SETTINGS_FILE} cannot be read: {error.strerror}.") from None
+    except tomllib.TOMLDecodeError as error:
         raise SettingsError(
             f"{SETTINGS_FILE} is not valid TOML: {error}. Correct or remove the file."
         ) from None

@@ -129,7 +129,7 @@ def check_prefix(value: str) -> str:
 
 def _read_file(value: str) -> str:
     if not Path(value).is_file() and not is_offline.get():
-        raise ValueError("this file does not exist")
+        raise ValueError("this file does not exist, or is in a closed folder")
     return value
 
 

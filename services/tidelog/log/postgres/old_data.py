@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.log.port import LogError
 from tidelog.log.postgres.blocks import unpack
 from tidelog.log.postgres.session import SCHEMA, Session
+from tidelog_postgres.paths import is_missing
 from tidelog_postgres.silence import VOUCHED_LOCK
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ async def import_file(
         LogUnavailable: Postgres does not respond.
     """
     receipt = file.with_name(f"{file.name}.imported")
-    if not file.exists():  # noqa: ASYNC240
+    if is_missing(file):
         return None
 
     async def work(connection: Connection) -> int | None:
