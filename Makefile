@@ -44,9 +44,9 @@ django: $(READY) ## Test with Django 5.2, and install into new projects; ARGS="-
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
 newest: $(READY) ## Run the main path with asyncio's eager tasks, and the time limits on Postgres 18
-	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and main_path"
-	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and not system" tests/client tests/roles/worker tests/roles/observer tests/util
-	@PGSERVER_POSTGRES_VERSION=18 $(PYTEST) tests/postgres/test_time_limits.py # 16 has no transaction_timeout
+	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and main_path" $(ARGS)
+	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and not system" tests/client tests/roles/worker tests/roles/observer tests/util $(ARGS)
+	@PGSERVER_POSTGRES_VERSION=18 $(PYTEST) tests/postgres/test_time_limits.py $(ARGS) # 16 has no transaction_timeout
 
 examples: $(READY) ## Run the examples of the last release's README, tutorial and guides against this tree; ARGS="-k retries"
 	@$(BIN)/python -m tests.releases.examples $(ARGS)

@@ -96,6 +96,7 @@ CHECKS: Mapping[str, Callable[[list[str]], None]] = {
     "make": _check_make,
     "docker": _check_docker,
     "python": _check_file,
+    "python3": _check_file,  # in the docs of the last release
     "python3.14": _check_file,
     **dict.fromkeys(["cd", "curl", "faust", "git", "mkdir", "mypy", "pip", "source", "uvicorn"], _accept),
     **dict.fromkeys(["createdb", "createuser"], _accept),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -42,8 +43,8 @@ def install(commit: str) -> Path:
     project = tomllib.loads((source / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = ",".join(sorted(_EXTRAS.intersection(project["optional-dependencies"])))
     pins = source / "requirements-dev.txt"
-    if not pins.exists():  # 0.1.0
-        pins = ROOT / pins.name
+    if not pins.exists():  # 0.1.0, which bounds aiokafka itself
+        pins.write_text(re.sub(r"(?m)^aiokafka==.*", "", (ROOT / pins.name).read_text()))
     uv = [sys.executable, "-m", "uv", "--quiet"]
     subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
     packages = [

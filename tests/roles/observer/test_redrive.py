@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.log.conformance.cluster import SECONDS, append, poll_members_until, read_count
+from tests.log.conformance.cluster import SECONDS, append, poll_members_until
 from tests.providers.waiting import until
 from tests.roles.observer.stage import START, TOPICS, Seen, Stage, position_of
 
 from tidelog.log.topics import letters_partition
-from tidelog.observer.dead_letters import RedriveRequest, request_redrive
+from tidelog.observer.dead_letters import RedriveProgress, RedriveRequest, request_redrive
 
 
 async def request(stage: Stage, *, limit: int | None = None) -> int:
@@ -119,10 +119,14 @@ async def test_the_progress_of_a_redrive_by_an_earlier_release_is_kept(stage: St
     await request(stage, limit=1)
     member = await stage.log.join(TOPICS.redrive_group("watch"), TOPICS.observer_dead_letters)
     await poll_members_until(lambda: member.assignment == {0}, member)
-    await member.commit({0: 1}, timeout=SECONDS)
+    first, *_ = await stage.dead_letter_records()  # a bookmark may precede it
+    await member.commit({0: first.offset + 1}, timeout=SECONDS)
     await member.close()
-    reader = await stage.log.reader({letters_partition(TOPICS): 3})
+
+    async def has_progress() -> bool:
+        return any(map(RedriveProgress.read, await stage.dead_letter_records()))
+
     async with stage.observing(Seen().handler()):
-        await read_count(reader, 1)
+        await until(has_progress)
     await stage.log.delete_group(TOPICS.redrive_group("watch"))
     assert [letter.sequence for letter in await stage.open_letters()] == [1]
