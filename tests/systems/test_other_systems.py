@@ -102,7 +102,7 @@ def test_the_roles_and_the_embedded_postgres_run_without_the_calls_of_linux(own_
             linux.enqueue("stall", "stalls/a", None, "--max-attempts", "1")
             assert "a handler held the interpreter lock" in up.expect("sent no heartbeats")
             up.signal(signal.SIGINT)
-            assert up.end() == 0
+            assert up.end() == 0, "".join(up.said)
         assert "Traceback" not in "".join(up.said)
 
 

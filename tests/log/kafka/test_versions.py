@@ -56,7 +56,7 @@ def test_tagged_fields_of_a_later_broker_are_skipped():
 @pytest.mark.usefixtures("java")
 @pytest.mark.parametrize("version", NOT_INSTALLED)
 def test_the_log_sources_and_sinks_work_with_another_version(version, tmp_path):
-    install = ["uv", "pip", "install", "--no-deps", "--target", tmp_path, f"aiokafka=={version}.*"]
+    install = ["uv", "pip", "install", "--target", tmp_path, f"aiokafka=={version}.*"]
     subprocess.run([sys.executable, "-m", *install], check=True)
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
 

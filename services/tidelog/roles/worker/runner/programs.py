@@ -109,7 +109,7 @@ def _is_helper(pid: int) -> bool:
 
 
 def _processes() -> Iterator[_Process]:
-    if sys.platform != "linux":
+    if not hasattr(time, "CLOCK_BOOTTIME"):  # only Linux has it
         return
     booted_at = time.monotonic() - time.clock_gettime(time.CLOCK_BOOTTIME)
     tick_seconds = 1 / os.sysconf("SC_CLK_TCK")
