@@ -406,6 +406,7 @@ async def test_a_follower_wakes_the_projector_for_the_end_of_its_job(postgres_ds
             await until(lambda: site.sql("SELECT FROM tidelog.job_values WHERE part = 6"), BOUND)
         async with site.projection.postgres.session() as connection:
             await connection.add_listener("tidelog_projectors", listener := lambda *_: woken.set())
+            await asyncio.sleep(0.11)  # after the first row's notification, a process sends none for 0.1 s
             async with aclosing(updates):
                 await anext(updates)
             await until(woken.is_set, BOUND)
