@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import os
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
@@ -62,10 +63,18 @@ class EmbeddedPostgres:
     async def start(cls, folder: Path) -> Self:
         """Start the server, or use the one that another process started.
 
+        If it is cancelled, it waits for the start and undoes it, since nobody else could.
+
         Raises:
             EmbeddedPostgresError: the package is not installed, or the server does not start.
         """
-        return await asyncio.to_thread(cls.start_blocking, folder)
+        starting = asyncio.get_running_loop().run_in_executor(None, cls.start_blocking, folder)
+        try:
+            return await _to_its_end(starting)
+        except asyncio.CancelledError:
+            if starting.exception() is None:
+                await starting.result().stop()
+            raise
 
     @classmethod
     def start_blocking(cls, folder: Path) -> Self:
@@ -94,7 +103,7 @@ class EmbeddedPostgres:
 
     async def stop(self) -> None:
         """Release the handle. The last process that uses the server stops it. May be repeated."""
-        await asyncio.to_thread(self.stop_blocking)
+        await _to_its_end(asyncio.get_running_loop().run_in_executor(None, self.stop_blocking))
 
     def stop_blocking(self) -> None:
         """As `stop`, for callers without an event loop."""
@@ -107,6 +116,16 @@ class EmbeddedPostgres:
             if not server.users and not server.is_inherited:
                 del self._in_use[self.folder]
                 server.release()
+
+
+async def _to_its_end[T](work: asyncio.Future[T]) -> T:
+    """Await work, and raise a cancellation only after it. The process may end without exit handlers."""
+    try:
+        return await asyncio.shield(work)
+    finally:
+        while not work.done():
+            with suppress(asyncio.CancelledError):  # the first one is on its way
+                await asyncio.wait([work])
 
 
 class _EmbeddedServer:

@@ -336,3 +336,27 @@ async def test_a_folder_that_cannot_be_reached_is_not_taken_for_missing(folder: 
     (folder / "loop").symlink_to("loop")  # unlike a closed folder, it stops root too
     with pytest.raises(EmbeddedPostgresError, match="cannot use the folder"):
         await Projection.connect(f"embedded:{folder}/loop/postgres")
+
+
+@pytest.mark.parametrize("step", ["start", "stop"])
+async def test_a_cancelled_start_or_stop_leaves_no_server(monkeypatch, folder: Path, step: str) -> None:
+    """After a signal, uvicorn ends the process without its exit handlers."""
+    began, may_go_on, real = threading.Event(), threading.Event(), getattr(embedded_server.ServerFolder, step)
+
+    def held_up(server):
+        result = real(server) if step == "start" else None
+        began.set()
+        assert may_go_on.wait(60)
+        return result or real(server)
+
+    async def start_and_stop():
+        await (await EmbeddedPostgres.start(folder)).stop()
+
+    monkeypatch.setattr(embedded_server.ServerFolder, step, held_up)
+    task = asyncio.create_task(start_and_stop())
+    assert await asyncio.to_thread(began.wait, 60)
+    task.cancel()
+    may_go_on.set()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert not (folder / "data" / "postmaster.pid").exists()
