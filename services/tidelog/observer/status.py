@@ -25,11 +25,6 @@ from tidelog_events.instants import SECOND, Instant
 _READ_SECONDS: Final = 10.0
 _AT_ONCE: Final = 4
 """How many observers are asked about at the same time. Each one may need a reader."""
-_FEW_LETTERS: Final = 1_000
-"""How many records of the dead letters' topic to search for a source that has no consumer group yet.
-
-This low limit applies if no other source or sink has a group.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +154,7 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
         group.name.removeprefix(topics.observer_groups): group
         for group in await log.groups(topics.observer_groups)
     }
-    newest_letters = MAX_LETTERS if any(name.startswith((SOURCE, SINK)) for name in groups) else _FEW_LETTERS
-    followed = await followed_topics(log, topics, newest_letters) if log.is_shared else {}
+    followed = await followed_topics(log, topics, MAX_LETTERS) if log.is_shared else {}
     groups = {name: _without_offsets(name) for name in followed} | groups
     bookmarks = Bookmarks(log, topics, newest=MAX_LETTERS)
     for name in await bookmarks.observer_ids():

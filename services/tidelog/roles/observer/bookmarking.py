@@ -33,7 +33,8 @@ class Bookmarker:
 
     async def mark_if_due(self, offsets: Mapping[int, int]) -> None:
         """Bookmark committed offsets if they include a new partition, or the last bookmark is old."""
-        interval = _IDLE_SECONDS if offsets == self._marked else _BOOKMARK_SECONDS
+        may_lose_progress = self._log.is_shared and offsets != self._marked  # in Postgres, no offset expires
+        interval = _BOOKMARK_SECONDS if may_lose_progress else _IDLE_SECONDS
         if not offsets.keys() <= self._marked.keys() or time.monotonic() - self._marked_at >= interval:
             await self.mark(offsets)
 
