@@ -173,6 +173,16 @@ def test_lost_topics_are_created_only_on_purpose_and_doctor_fails_until_it_is_ac
     assert fails()
 
 
+def test_doctor_fails_for_each_event_that_postgres_could_not_store_until_it_is_acknowledged(installation):
+    reject = "INSERT INTO tidelog.projection_rejects SELECT 0, count(*), 'x' FROM tidelog.projection_rejects"
+    for _ in range(2):
+        sql(installation.variables["TIDELOG_POSTGRES"], reject)
+        failed = installation.run("doctor", "--only", "rejects")
+        assert (failed.exit_code, "tidelog doctor --acknowledge" in failed.stdout) == (1, True)
+        assert "It is acknowledged" in installation.run("doctor", "--acknowledge").stdout
+        assert installation.run("doctor", "--only", "rejects").exit_code == 0
+
+
 def test_a_lost_database_is_filled_again_only_on_purpose(site, new_database):
     add_job(site, "a")
     empty = site.having(postgres=new_database())
