@@ -208,6 +208,32 @@ def test_beside_a_worker_that_is_only_busy_a_failing_one_gets_first_attempts_alo
     assert len(site.claim("busy", 20)) == 9
 
 
+def fail_two_types(site):
+    """A worker fails two types, while another one is busy with the first. Then all retries become due."""
+    site.enqueue("send", 11)
+    site.enqueue("report", 10)
+    site.claim("busy")
+    site.break_worker("broken")
+    site.break_worker("broken")
+    site.now = 30
+    site.end("broken", playing.failure, site.claim("broken", 20))
+
+
+def test_a_worker_that_rests_also_leaves_the_retries_of_other_types_that_it_only_fails():
+    site = Site()
+    fail_two_types(site)
+    new = site.enqueue("report")
+    assert site.claim("broken", 20) == new
+    assert len(site.claim("busy", 20)) == 19
+
+
+def test_a_worker_does_not_rest_from_a_type_that_no_other_worker_can_run():
+    site = Site()
+    site.declare("busy", "send")
+    fail_two_types(site)
+    assert sum(attempt == 2 for job_id, attempt in site.attempts.items() if "report" in job_id) == 10
+
+
 def test_a_withdrawal_releases_only_the_jobs_of_its_claims_in_their_order():
     site = Site()
     jobs = site.enqueue("send", 4, retry={"max_attempts": 1})

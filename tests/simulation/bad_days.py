@@ -63,6 +63,7 @@ class Site:
         reads: whether a healthy job reads the tables, and has a timeout of a minute.
         strangers: how many of the workers belong to another application, without a handler for these jobs.
         timeout: that of a job with steps.
+        job_types: how many types the jobs of a backlog have. One type comes after the other.
     """
 
     retry: Retry = field(default_factory=Retry)
@@ -73,6 +74,7 @@ class Site:
     reads: bool = False
     strangers: int = 0
     timeout: float | None = None
+    job_types: int = 1
 
 
 class Stream(NamedTuple):
@@ -170,12 +172,14 @@ class Day(Installation):
         self.workers = [host for host in self.hosts if host.startswith("worker")]
         self.app = App(redact=None)
         self.tables = Tables()
-        if site.reads:
-            self.app.job("healthy", retry=site.retry, timeout=60)(_reading)
-        else:
-            self.app.job("healthy", retry=site.retry, timeout=site.timeout)(
-                _durable if site.has_steps else _healthy
-            )
+        self._job_types = ["healthy", *(f"healthy-{number}" for number in range(1, site.job_types))]
+        for job_type in self._job_types:
+            if site.reads:
+                self.app.job(job_type, retry=site.retry, timeout=60)(_reading)
+            else:
+                self.app.job(job_type, retry=site.retry, timeout=site.timeout)(
+                    _durable if site.has_steps else _healthy
+                )
         self.app.job("poison", retry=site.retry)(_poison)
         self._other_app = App(redact=None)
         self._other_app.job("other")(_healthy)
@@ -197,7 +201,8 @@ class Day(Installation):
         for number in range(first, first + count):
             queue = self.rng.choice(self.queues)
             self._sent_at[f"{queue}/{number}"] = self.scheduler.now
-            jobs.append(NewJob("healthy", {"seconds": seconds}, queue=queue, key=str(number)))
+            job_type = self._job_types[(number - first) * len(self._job_types) // count]
+            jobs.append(NewJob(job_type, {"seconds": seconds}, queue=queue, key=str(number)))
         await self.client.send_many(jobs)
 
     def note_run(self, job_id):

@@ -32,6 +32,7 @@ DJANGO = Site(Retry(max_attempts=1, max_expiries=3))
 WITH_STEPS = Site(has_steps=True)
 TIMED_STEPS = Site(has_steps=True, timeout=60)
 READERS = Site(workers=1, reads=True)
+TEN_TYPES = Site(job_types=10)
 TWO_WORKERS = Site(workers=2)
 DJANGO_PAIR = Site(DJANGO.retry, workers=2)
 STEPS_PAIR = Site(workers=2, has_steps=True)
@@ -48,6 +49,7 @@ SCENES = [
     Scene(failing_worker,      Backlog(300),                  DEFAULTS,    Harm(0,   350, 15)),
     Scene(failing_worker,      Backlog(300, seconds=30),      DEFAULTS,    Harm(0,   350, 305)),
     Scene(failing_worker,      Backlog(60, seconds=1_000),    DEFAULTS,    Harm(0,   80,  1_005)),
+    Scene(failing_worker,      Backlog(300, seconds=150),     TEN_TYPES,   Harm(3,   650, 1_660)),
     Scene(failing_worker,      Backlog(300, seconds=30),      DJANGO,      Harm(30,  0,   305)),
     Scene(failing_worker,      Backlog(300, seconds=30),       WITH_STEPS,  Harm(0,   350, 305)),
     Scene(nothing,             BehindBadJobs(busy=10),         DJANGO_PAIR, Harm(0,   0,   2)),

@@ -14,6 +14,8 @@ far as the evidence:
 - If another worker is only running such a job, which it took while the failed ones were waiting, the resting
   one still gets the jobs that it cannot have failed yet. It gets none if they have a single attempt, since a
   delay is better than a dead letter.
+- Once either holds for one type, the worker rests in the second way from the other types that it only fails.
+  Their retries wait behind the backlog, so it would use up their attempts before another worker gets one.
 
 At the end of each rest the worker gets one job, and the next rest is twice as long. A success ends all that.
 """
@@ -80,6 +82,13 @@ class _Holding:
     leased_at: Instant = Instant(0)
 
 
+class _Witnesses(NamedTuple):
+    """Whether a job type has any witness, and when one that runs such jobs last got one."""
+
+    exist: bool
+    last_taken: Instant | None
+
+
 class _Success(NamedTuple):
     worker_id: WorkerId
     leased_at: Instant
@@ -114,8 +123,8 @@ class Crew:
         """The members with a streak that is long enough for a rest."""
         self._holders: dict[str, dict[WorkerId | None, _Holding]] = {}
         """By job type, the leases of each worker."""
-        self._witnessed: dict[str, Instant | None] = {}
-        """A cache of `_last_taken`."""
+        self._witnessed: dict[str, _Witnesses] = {}
+        """A cache of `_witnesses`."""
         self._successes: dict[str, _Success] = {}
         """By job type, the newest one since a member began to fail."""
 
@@ -234,27 +243,37 @@ class Crew:
         if self.is_uniform or (member := self._members.get(worker_id)) is None:
             return None
         choice = Choice(member.job_types, self._handled)
-        for job_type, streak in member.streaks.items() if worker_id in self._failing else ():
-            if streak.failures >= _FAILURES_BEFORE_REST:
+        if worker_id not in self._failing:
+            return choice
+        streaks = {
+            name: each for name, each in member.streaks.items() if each.failures >= _FAILURES_BEFORE_REST
+        }
+        is_suspect = any(self._is_blamed(job_type, streak, now) for job_type, streak in streaks.items())
+        for job_type, streak in streaks.items():
+            if is_suspect and self._witnesses(job_type).exist:
                 choice = self._with_rest(choice, worker_id, job_type, streak, now)
+            else:
+                streak.rest, streak.rests_until = _FIRST_REST, None
+                self._rests.pop((self._queue, worker_id, job_type), None)
         return choice
+
+    def _is_blamed(self, job_type: str, streak: _Streak, now: Instant) -> bool:
+        """Whether another worker shows that the jobs of a streak are good."""
+        taken_at = self._witnesses(job_type).last_taken
+        if taken_at is not None and taken_at >= streak.waits_since:
+            return True
+        return self._proven_until(job_type, streak, now) is not None
 
     def _with_rest(
         self, choice: Choice, worker_id: WorkerId, job_type: str, streak: _Streak, now: Instant
     ) -> Choice:
-        """Narrow a worker's choice if it is to blame for a streak."""
-        proven_until = self._proven_until(job_type, streak, now)
-        taken_at = self._last_taken(job_type)
-        is_doubted = taken_at is not None and taken_at >= streak.waits_since
-        if proven_until is None and not is_doubted:
-            streak.rest, streak.rests_until = _FIRST_REST, None
-            self._rests.pop((self._queue, worker_id, job_type), None)
-            return choice
+        """Narrow a worker's choice by its rest from a job type."""
         self._rests[self._queue, worker_id, job_type] = now
         if streak.rests_until is None:
             streak.rests_until = later(now, streak.rest)
         if now >= streak.rests_until:
             return choice
+        proven_until = self._proven_until(job_type, streak, now)
         until = min(streak.rests_until, proven_until or streak.rests_until)
         return choice.without(job_type, streak.endangers if proven_until is None else Stage.NEW, until)
 
@@ -268,17 +287,20 @@ class Crew:
         until = later(success.at, _EVIDENCE)
         return until if until > now else None
 
-    def _last_taken(self, job_type: str) -> Instant | None:
-        """When a witness that runs jobs of a type last got one. In an outage, all workers ask that."""
+    def _witnesses(self, job_type: str) -> _Witnesses:
+        """The witnesses of a job type. In an outage, all workers ask for them."""
         if job_type not in self._witnessed:
             holders = self._holders.get(job_type, {}).items()
             times = [each.leased_at for worker_id, each in holders if self._is_witness(worker_id, job_type)]
-            self._witnessed[job_type] = max(times, default=None)
+            exist = any(self._is_witness(worker_id, job_type) for worker_id in self._members)
+            self._witnessed[job_type] = _Witnesses(exist, max(times, default=None))
         return self._witnessed[job_type]
 
     def _is_witness(self, worker_id: WorkerId | None, job_type: str) -> bool:
-        """Whether a worker is live, and is not failing a job type."""
+        """Whether a worker is live, may have the handler of a job type, and is not failing that type."""
         if worker_id is None or (member := self._members.get(worker_id)) is None:
+            return False
+        if member.job_types is not None and job_type not in member.job_types:
             return False
         streak = member.streaks.get(job_type)
         return streak is None or streak.failures < _FAILURES_OF_WITNESS
