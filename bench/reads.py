@@ -127,10 +127,9 @@ def main(
     jobs: Annotated[int, typer.Option(min=1_000, help="How many jobs each backlog has.")] = 3_000,
     rounds: Annotated[int, typer.Option(min=1, help="How often each pair runs. The median counts.")] = 5,
     concurrency: Annotated[int, typer.Option(min=1, help="The slots of the worker.")] = 10,
-    prefetch: Annotated[int, typer.Option(min=0, help="The `--prefetch` of the worker.")] = 0,
 ) -> None:
     """Measure what it costs a backlog that its handlers' reads catch up with the log."""
-    options = ["--concurrency", str(concurrency), "--prefetch", str(prefetch)]
+    options = ["--concurrency", str(concurrency)]
     with TemporaryDirectory(prefix="tidelog-bench-") as folder, addresses([log]) as [address]:
         earlier = Path(folder, "source")
         extract(commit, earlier)

@@ -268,8 +268,6 @@ class Scenario:
             return False
         if self.run is None:
             return tool in {"tidelog", "tidelog-kafka", *STEPS_ONLY}
-        if tool.endswith("-prefetch"):
-            return isinstance(self.run, partial)  # a backlog with ten slots
         if self.run is _crowd:
             return tool.startswith("tidelog-kafka")
         if tool == "tidelog-kafka-256":

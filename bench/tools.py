@@ -160,7 +160,7 @@ class Tool(ABC):
 
 
 class Tidelog(Tool):
-    """With an engine and a projector, each in its own process. `enqueue` waits for the engine's reply."""
+    """With an engine and a projector, each in its own process."""
 
     guarantees = (
         "A repeated enqueue creates no second job. The job of a lost worker runs again, and its late results"
@@ -175,7 +175,6 @@ class Tidelog(Tool):
     """Retention waits for the readers' next reports, which come seconds later."""
     has_queues = True
     init_options: Sequence[str] = ()
-    worker_options: Sequence[str] = ()
     _producer: Client
     _engine: AsyncExitStack
 
@@ -193,15 +192,7 @@ class Tidelog(Tool):
         if self._setup.scenario == "idle":
             return role("up", "bench.tools:app", "--no-monitor")
         shares = ",".join(f"{queue}=1" for queue in self._setup.queue_names)  # as for declared queues
-        return role(
-            "worker",
-            "bench.tools:app",
-            "--concurrency",
-            str(self._setup.slots),
-            "--weights",
-            shares,
-            *self.worker_options,
-        )
+        return role("worker", "bench.tools:app", "--concurrency", str(self._setup.slots), "--weights", shares)
 
     @classmethod
     @asynccontextmanager
@@ -308,16 +299,6 @@ class TidelogKafkaUnflushed(TidelogKafka):
             await admin.close()
         if any(code for response in responses for code, *_ in response.resources):
             raise MeasureFailed(f"the broker has not turned off the flush: {responses}")
-
-
-class TidelogPrefetch(Tidelog):
-    """With a worker that leases up to 100 jobs ahead."""
-
-    worker_options = ("--prefetch", "100")
-
-
-class TidelogKafkaPrefetch(TidelogPrefetch, TidelogKafka):
-    """The same with its log in Kafka."""
 
 
 class TidelogKafkaSized(TidelogKafka):
@@ -547,10 +528,8 @@ TOOLS: Final[Mapping[str, type[Tool]]] = {
     "pgqueuer": Pgqueuer,
     "tidelog": Tidelog,
     "tidelog-send": TidelogSend,
-    "tidelog-prefetch": TidelogPrefetch,
     "tidelog-kafka": TidelogKafka,
     "tidelog-kafka-unflushed": TidelogKafkaUnflushed,
-    "tidelog-kafka-prefetch": TidelogKafkaPrefetch,
     "tidelog-kafka-256": TidelogKafkaSized,
     "procrastinate": Procrastinate,
     "taskiq-kafka": Taskiq,

@@ -264,6 +264,7 @@ class ActivityChanges:
             window.counts[name] += 1
         if since is not None and (kind is Leased or kind in _RUN_ENDS):
             histogram = window.wait if kind is Leased else window.run
+            since = getattr(event, "started_at", None) or since  # an extra job starts after its lease
             histogram[bisect_left(_BUCKETS, event.at - since)] += 1
         if ending is None:
             next_since = event.at if kind is Leased else getattr(event, "due_time", None)

@@ -3,6 +3,9 @@
 A catch-up looks up where a partition of `transitions` ends, and waits until the projector has come that far.
 The tables then show everything that had happened when the lookup began. So one catch-up serves all attempts
 that began before it, and a backlog needs one for each round of claims.
+
+An enqueue may return before an engine has written its event. So a read that must find such jobs first waits
+for the engines.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tidelog.client.errors import ProjectionBehind
+from tidelog.client.errors import EngineBehind, ProjectionBehind
 from tidelog.log.port import LogUnavailable
 from tidelog.util.clock import cancel_and_wait, gather
 from tidelog_events.identity import JobId, Partition
@@ -22,7 +25,11 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 
 if TYPE_CHECKING:
+    from tidelog.client.sending.exchange import Exchange
     from tidelog_projections.projection import Projection
+
+_REPLY_SECONDS: Final = 0.5
+"""If the reply to an enqueue takes longer, it may be lost."""
 
 
 class _DatedEnd(NamedTuple):
@@ -153,3 +160,38 @@ class LogCatchUp:
         key = projection.address, self._topic, partition
         _shown_as_of[key] = max(_shown_as_of[key], end.as_of)
         return end.offset
+
+
+class EnqueueCatchUp:
+    """Waits until the engines have decided enqueues that have returned. `Exchange.written` then has them.
+
+    Its methods raise `EngineBehind` after their timeout.
+
+    Args:
+        exchange: knows the client's own enqueues.
+        pings: shares the calls of `Exchange.ping`.
+        partitions: as in `LogCatchUp`.
+    """
+
+    def __init__(self, exchange: Exchange, pings: LogEnds, partitions: Callable[[], int]) -> None:
+        self._exchange = exchange
+        self._pings = pings
+        self._partitions = partitions
+
+    async def own(self, partition: Partition | None, job_id: JobId | None, timeout: float) -> None:
+        """Wait for the client's enqueues in a partition or in all, or only for that of one job."""
+        began = time.monotonic()
+        for each in await self._exchange.await_enqueues(partition, job_id, min(timeout, _REPLY_SECONDS)):
+            await self._ping(each, began, began, timeout)
+
+    async def of_all_clients(self, partition: Partition | None, since: float, timeout: float) -> None:
+        """Wait for the enqueues that had returned to any client at the time `since`."""
+        wanted = map(Partition, range(self._partitions())) if partition is None else [partition]
+        began = time.monotonic()
+        await gather(self._ping(each, since, began, timeout) for each in wanted)
+
+    async def _ping(self, partition: Partition, since: float, began: float, timeout: float) -> None:
+        try:
+            await self._pings.end(partition, since, began + timeout)
+        except LogUnavailable as error:
+            raise EngineBehind(partition, timeout) from error

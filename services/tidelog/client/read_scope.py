@@ -44,9 +44,11 @@ class ReadScope:
     Attributes:
         since: its reads show what the log had at this time of the monotonic clock.
         interruption: the error that a waiting read has raised because its handler should stop.
+        may_ask_engines: whether its reads may send commands. An observer may lack that right.
     """
 
     interruption: Exception | None = None
+    may_ask_engines = False
     _reads = 0
     """How many of its reads wait. They may be on different event loops."""
     _commands = 0
@@ -120,7 +122,7 @@ class ReadScope:
 
     def _report(self, error: Exception) -> None:
         problem = str(error)
-        if isinstance(error, ProjectionBehind):
+        if type(error) is ProjectionBehind:
             problem = "Postgres is behind the log. Check that `tidelog projector` runs."
         with _lock:
             if _problems.get(self) != problem:
@@ -135,6 +137,7 @@ class _InnerScope(ReadScope):
     def __init__(self, outer: ReadScope) -> None:
         super().__init__(outer.since)
         self._outer = outer
+        self.may_ask_engines = outer.may_ask_engines
 
     def should_stop(self) -> bool:
         return self._outer.should_stop()

@@ -15,9 +15,8 @@ from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.tail import read_spans
-from tidelog.log.topics import SLOTS_BUSY, SLOTS_WAIT, Topics
+from tidelog.log.topics import SLOTS_BUSY, Topics
 from tidelog.util.clock import Clock, gather, wall_clock
-from tidelog.util.formatting import first_few
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -26,7 +25,6 @@ from tidelog_projections.tables.workers import WorkerRow
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
-    from tidelog_projections.tables.fold import QueueRow
 
 CLAIM_SECONDS: Final = 20
 """A worker has a free slot if it claimed jobs this recently: it repeats its watches every 15 seconds."""
@@ -48,26 +46,12 @@ class ActiveWorkers:
             queue without a free slot.
         is_complete: False if not all commands could be read. Then a missing worker may be active.
         slots: how many jobs each of them runs at most, if it said so.
-        waiting: the workers that said within `CLAIM_SECONDS` that their slots mostly wait for the log.
     """
 
     claiming: Mapping[QueueName, frozenset[WorkerId]]
     running: Mapping[QueueName, frozenset[WorkerId]]
     is_complete: bool
     slots: Mapping[WorkerId, int] = field(default_factory=dict)
-    waiting: frozenset[WorkerId] = frozenset()
-
-    def prefetch_advice(self, queue: QueueRow) -> str | None:
-        """Advise `--prefetch` if it would help the workers of a queue, and the queue's settings allow it."""
-        workers = sorted(self.waiting & self.claiming.get(queue.queue, frozenset()))
-        limits = queue.concurrency_limit, queue.key_limit, queue.rate_limit, queue.key_rate_limit
-        if not workers or queue.fair or any(limit is not None for limit in limits):
-            return None
-        return (
-            f"The jobs are so short that the slots of {first_few(workers)} mostly wait for the log. Raise "
-            "`--concurrency`, or start the workers with `--prefetch 100` if a crash may repeat more jobs: "
-            "docs/scale.md#a-backlog-of-short-jobs."
-        )
 
     def serve(self, queue: QueueName) -> bool:
         """Whether any of these workers serves the queue."""
@@ -168,7 +152,6 @@ class _Search:
     def __init__(self, end: int, start: int, recent: int, most: int) -> None:
         self.first, self.end, self._start, self._recent = max(start, end - most), end, start, recent
         self._slots: dict[WorkerId, int] = {}
-        self._waiting: set[WorkerId] = set()
         self._claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
         self._running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
 
@@ -184,8 +167,6 @@ class _Search:
                 self._slots[WorkerId(worker)] = number
         match command:
             case {"type": "claim", "worker_id": str(worker), "queue": str(queue), **others}:
-                if record.offset >= self._recent and SLOTS_WAIT in record.headers:
-                    self._waiting.add(WorkerId(worker))
                 if SLOTS_BUSY in record.headers:
                     self._running[QueueName(queue)].add(WorkerId(worker))
                 elif record.offset >= self._recent or _is_long(others.get("wait_seconds")):
@@ -205,7 +186,6 @@ class _Search:
             # Recent commands after the end are behind an open transaction.
             is_read and self.first == self._start and self._recent <= self.end,
             self._slots,
-            frozenset(self._waiting),
         )
 
 

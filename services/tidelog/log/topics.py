@@ -249,8 +249,6 @@ class TopicReplaced(OffsetOutOfRange):
     """The topic with this name is not the one that the offsets belong to."""
 
 
-SLOTS_WAIT = ("slots-wait", b"1")
-"""A header of a worker's commands: it does not prefetch, and short jobs leave its slots mostly waiting."""
 SLOTS_BUSY = ("slots-busy", b"1")
 """A header of a worker's commands: all its slots run jobs, so its watches show no free slot."""
 

@@ -12,7 +12,7 @@ from tidelog.admin.doctor.emitted import judge_emitted
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy, worst
 from tidelog.admin.doctor.transactions import with_open
 from tidelog.inspection import transactions
-from tidelog.inspection.active_workers import ACTIVE_SECONDS, NO_WORKERS, ActiveWorkers, active_workers_of
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.log.port import LogError
 from tidelog.topics.groups import dead_letters_id
 from tidelog.util.formatting import ago, first_few, plural, seconds, span
@@ -117,8 +117,7 @@ def judge_queues(
         if _lacks_worker(load, workers):
             unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
-            active = workers.get(load.settings.partition, NO_WORKERS)
-            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()), active)
+            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()))
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
@@ -492,9 +491,7 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
     ]
 
 
-def _slow(
-    load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity], workers: ActiveWorkers
-) -> list[Finding]:
+def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:
     """Whether jobs wait much longer than on the day before, and the most likely cause."""
     settings = load.settings
     waits = [each.wait for each in usual if each.wait is not None]
@@ -517,7 +514,7 @@ def _slow(
         advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
     else:
         remedy = None
-        advice = workers.prefetch_advice(settings) or "Start more workers, or raise their `--concurrency`."
+        advice = "Start more workers, or raise their `--concurrency`."
     title = f"{load.due.of('job')} backed up in {settings.queue}"
     return [
         Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue, title=title, remedy=remedy)

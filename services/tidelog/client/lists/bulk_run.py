@@ -73,7 +73,7 @@ class BulkRun:
             )
         try:
             if self.after is None and known is None:  # otherwise an earlier call has selected the jobs
-                await self.access.catch_up(with_log=True)
+                await self.access.catch_up(with_log=True, with_enqueues=not self.dry_run)
             if self.after is None:
                 await self.access.catch_up()
             if self.action is CANCEL and not self.dry_run and TERMINAL_STATES.isdisjoint(self.filters.states):

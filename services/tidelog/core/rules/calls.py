@@ -18,7 +18,14 @@ from tidelog.core.rules.control import request_cancellation, requeue_job
 from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.followups import parse_entry
-from tidelog.core.rules.steps import StepRefusal, ends_wait, new_step, record_value, step_fields
+from tidelog.core.rules.steps import (
+    StepRefusal,
+    ends_wait,
+    new_step,
+    record_value,
+    reply_with_news,
+    step_fields,
+)
 from tidelog.core.state.entities import Job
 from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, StoredStep
 from tidelog.core.state.partition import PartitionState
@@ -59,8 +66,7 @@ def record_step(decision: Decision, command: RecordStep) -> None:
     if refusal is not None:
         decision.reply(command, refusal[0], StepReply, message=refusal[1])
     else:
-        missed = () if job.journal is None else job.journal.missed_before(command.name, job.attempt)
-        decision.reply(command, Result.OK, StepReply, missed=missed)
+        reply_with_news(decision, command, job, Result.OK, command.name)
 
 
 def next_calls_of(report: Report, row: ReturnedOutcome, job: Job) -> dict[str, RecordStep]:

@@ -28,9 +28,9 @@ from tidelog_events.commands import (
     Success,
     UnfinishedOutcome,
     Unroutable,
-    WithdrawClaims,
 )
-from tidelog_events.identity import JobId
+from tidelog_events.identity import JobId, WorkerId
+from tidelog_events.instants import later
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import SUCCEEDED, JobState
 from tidelog_events.steps import JobWait, WaitKind
@@ -54,12 +54,15 @@ def report(decision: Decision, command: Report) -> None:
     _apply_rows(command, [], {}, decision)
 
 
-def release_unstarted(decision: Decision, command: WithdrawClaims, job_ids: Iterable[JobId]) -> None:
+def release_unstarted(
+    decision: Decision, worker_id: WorkerId, jobs: Iterable[Job], actor: str | None = None
+) -> None:
     """Take back leased jobs as if their worker had released them at once. They keep their places."""
-    as_report = Report(actor=command.actor, worker_id=command.worker_id, outcomes=[])
-    for job in map(decision.state.jobs.whole, job_ids):
-        row = ReturnedOutcome(job_id=job.job_id, attempt=job.attempt, next_due=job.due_time)
-        _apply(decision, as_report, row, {})
+    as_report = Report(actor=actor, worker_id=worker_id, outcomes=[])
+    for job in jobs:
+        decision.size += job.size
+        row = ReturnedOutcome(job_id=job.job_id, attempt=job.attempt, next_due=job.due_time, unstarted=True)
+        _apply_to(decision, as_report, job, row, {})
 
 
 def _apply_rows(
@@ -83,6 +86,12 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
     if job is None:
         return RowResult.STALE_LEASE
     decision.size += job.size
+    return _apply_to(decision, command, job, row, messages)
+
+
+def _apply_to(
+    decision: Decision, command: Report, job: Job, row: Outcome, messages: dict[JobId, str]
+) -> RowResult:
     is_progress = _is_progress(row)
     decision.state.parking.note_outcome(job.queue, command.worker_id, is_progress=is_progress)
     if is_progress:
@@ -216,6 +225,8 @@ def _event_of(
     fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
     fields["started_at"] = job.leased_at
     now = decision.now
+    if row.waited and job.leased_at is not None:
+        fields["started_at"] = min(later(job.leased_at, row.waited), now)
     match row:
         case Success():
             fields["output"], fields["add_tags"], fields["terminal_at"] = row.output, row.add_tags, now
@@ -245,6 +256,7 @@ def _event_of(
             due = now if row.next_due is None else row.next_due
             due = due if wait is None else wait.until
             fields["handler_version"], fields["notes"] = row.handler_version or UNSET, row.notes
+            fields["unstarted"] = row.unstarted
             event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)
         case _:
             assert_never(row)

@@ -8,6 +8,7 @@ from tidelog.core.decision import Decision, Rules
 from tidelog.core.state.entities import QueueSettings
 from tidelog_events.commands import (
     PauseQueue,
+    QueueCommand,
     ResumeQueue,
     SetConcurrencyLimit,
     SetFairness,
@@ -37,6 +38,13 @@ def pause_queue(decision: Decision, command: PauseQueue) -> None:
         until = settings.paused_until
     fields = decision.event_fields()
     decision.emit(QueuePaused(**fields, actor=command.actor, queue=command.queue, until=until))
+    _confirm(decision, command)
+
+
+def _confirm(decision: Decision, command: QueueCommand) -> None:
+    """Confirm a pause or a limit only when no worker can start an extra job that it has got before."""
+    extra_leases = decision.state.queue(command.queue).extra_leases.values()
+    decision.not_before = max((lease.start_by for lease in extra_leases), default=None)
     decision.reply(command, Result.OK)
 
 
@@ -72,7 +80,7 @@ def set_concurrency_limit(decision: Decision, command: SetConcurrencyLimit) -> N
         )
     )
     decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
+    _confirm(decision, command)
 
 
 def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
@@ -80,7 +88,7 @@ def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
     fields = decision.event_fields()
     decision.emit(KeyLimitSet(**fields, actor=command.actor, queue=command.queue, limit=command.limit))
     decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
+    _confirm(decision, command)
 
 
 def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
@@ -98,7 +106,7 @@ def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
         )
     )
     decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
+    _confirm(decision, command)
 
 
 def set_fairness(decision: Decision, command: SetFairness) -> None:

@@ -44,14 +44,33 @@ StepRefusal: TypeAlias = tuple[Result, str]
 def poll_steps(decision: Decision, command: PollSteps) -> None:
     """Tell a worker what its job has recorded from outside, since the worker's last record."""
     if (job := _held_job(decision, command)) is not None:
-        missed = () if job.journal is None else job.journal.missed_before(None, job.attempt)
-        decision.reply(command, Result.OK, StepReply, missed=missed)
+        reply_with_news(decision, command, job, Result.OK, None)
+
+
+def reply_with_news(
+    decision: Decision, command: StepCommand, job: Job, result: Result, name: str | None, **fields: Any
+) -> None:
+    """Reply with what the worker has missed just before the step `name`, or at the end of the steps."""
+    if job.journal is not None:
+        fields["missed"] = job.journal.missed_before(name, job.attempt)
+        fields["followed"] = (
+            None if command.follows is None else job.journal.position_from_end(command.follows)
+        )
+    decision.reply(command, result, StepReply, **fields)
+
+
+def _has_step(job: Job, name: str) -> bool:
+    step = None if job.journal is None else job.journal.steps.get(name)
+    return step is not None and step.kind is StepKind.STEP
 
 
 def _held_job(decision: Decision, command: StepCommand) -> Job | None:
-    """Check the fence, and drop the steps that the command names. Replies if the lease is gone."""
+    """Check the fence and the step before, and drop the steps that the command names. Replies if it fails."""
     if (job := leased_job(decision, command.worker_id, command)) is None:
         decision.reply(command, Result.STALE_LEASE, StepReply)
+    elif command.follows is not None and not _has_step(job, command.follows):
+        decision.reply(command, Result.STEP_MISSING, StepReply, message=f"the job lacks {command.follows}")
+        return None
     elif command.drops and job.journal is not None and (positions := job.journal.droppable(command.drops)):
         fields = decision.fact_fields(job, command.actor)
         decision.emit(StepsDropped(**fields, worker_id=command.worker_id, dropped_steps=positions))
@@ -67,9 +86,8 @@ def new_step(decision: Decision, command: RecordStep) -> Job | None:
             decision.reply(command, Result.CALL_REFUSED, StepReply, message=f"{command.name} is taken")
             return None
         _cancel_calls(decision, command, job)
-        missed = job.journal.missed_before(command.name, job.attempt)
         step = next(each for each in job.journal.values() if each.name == command.name)
-        decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
+        reply_with_news(decision, command, job, Result.DUPLICATE, command.name, step=step)
         return None
     return job
 

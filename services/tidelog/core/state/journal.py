@@ -235,6 +235,11 @@ class Journal(Message, omit_defaults=True):
         missed = takewhile(lambda item: item[1].attempt == attempt and not _is_own(*item), earlier)
         return tuple(step.named(name) for name, step in missed)[::-1]
 
+    def position_from_end(self, name: str) -> int | None:
+        """The position of a step that is among the newest. None if the job lacks it."""
+        positions = zip(reversed(self.steps), reversed(range(len(self.steps))), strict=True)
+        return next((position for stored, position in positions if stored == name), None)
+
     def records(self) -> list[StepRecord]:
         """The steps for a rebuild."""
         return [

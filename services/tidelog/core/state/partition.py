@@ -30,7 +30,7 @@ from tidelog.core.state.entities import (
     Table,
     id_digest,
 )
-from tidelog.core.state.queue import OrderLines, Queue
+from tidelog.core.state.queue import ClaimKey, OrderLines, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.state.timers import Timers
@@ -131,6 +131,8 @@ class PartitionState:
         self.retained = RetainedJobs(self.jobs, self.retention, self.remote_by_parent)
         self.schedule_index = ScheduleIndex()
         self.lease_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        self.extra_timers: Timers[tuple[QueueName, ClaimKey]] = Timers()
+        """For each claim that has more leased jobs than slots, the end of the time to start them."""
         self.signal_timers: Timers[tuple[Sequence, JobId]] = Timers()
         self.deadline_timers: Timers[tuple[Sequence, JobId]] = Timers()
         """The deadlines of the jobs that wait."""
@@ -230,6 +232,11 @@ class PartitionState:
         """Add due dirty jobs to the next transaction, up to about `room` bytes. Returns their size."""
         return self.dirty.checkpoint(now, self.sequence, room)
 
+    def next_lease_timer(self) -> Instant | None:
+        """The earliest of the timers that go by `lease_time`."""
+        firsts = self.lease_timers.first(), self.extra_timers.first()
+        return min((first for first in firsts if first is not None), default=None)
+
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""
         return min(self._timer_instants(), default=None)
@@ -244,7 +251,7 @@ class PartitionState:
                 yield tick
         # Sorted, since every deadline is the same time ahead when it is set.
         yield from islice(self.deadlines.values(), 1)
-        lease_end = self.lease_timers.first()
+        lease_end = self.next_lease_timer()
         if lease_end is not None and (self.read_until is None or lease_end <= self.read_until):
             yield lease_end
         for timers in (self.deadline_timers, self.parking.wait_timers, self.parking.queue_timers):

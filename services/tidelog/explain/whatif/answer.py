@@ -192,11 +192,6 @@ def _warnings(recording: Recording, recorded: float, unchanged: float) -> Iterat
         )
     if recording.guesses_slots and recording.jobs:
         yield f"The log does not say how many slots the workers had, so {recording.slots} is a guess."
-    if recording.peak > recording.slots:
-        yield (
-            f"{recording.peak} jobs were leased at once, with {plural(recording.slots, 'slot')}. If workers "
-            "used --prefetch, their waiting counts as running, and both simulations are too slow."
-        )
     if recording.lacks_start:
         yield f"The log has deleted older events, so the period starts at {at(recording.since)}."
     if recording.is_cut:

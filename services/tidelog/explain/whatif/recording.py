@@ -114,6 +114,7 @@ class Recorder:
     def __init__(self, recording: Recording) -> None:
         self._recording = recording
         self._open: dict[JobId, RecordedJob] = {}
+        self._extra: set[JobId] = set()
         self._gated: set[JobId] = set()
         """The open jobs that wait for parents, members or a signal. They arrive when they are released."""
         self._running = 0
@@ -177,15 +178,16 @@ class Recorder:
             self.size += bool(job.attempts)
             job.attempts.append(Attempt(job.due - job.since, at - max(job.due, job.since)))
             job.since, job.due = at, None
+            if event.extra:
+                self._extra.add(event.job_id)
+                return
             self._running += 1
             if self._running >= self._recording.peak:
                 self._recording.peak, self._recording.peak_at = self._running, at
         elif event.state is JobState.LEASED:
             return
         elif job.due is None:
-            job.attempts[-1].run = at - job.since
-            job.since, job.due = at, int(getattr(event, "due_time", None) or at)
-            self._running -= 1
+            self._end_attempt(job, event)
             if event.state.is_terminal or not job.is_counted:
                 del self._open[event.job_id]
         elif event.state.is_terminal:
@@ -201,6 +203,18 @@ class Recorder:
             job.due = max(int(event.due_time), at)
         elif isinstance(event, events.CancelRequested) and event.undo:
             job.deadline = None
+
+    def _end_attempt(self, job: RecordedJob, event: events.JobEvent) -> None:
+        at, attempt = int(event.at), job.attempts[-1]
+        if event.job_id in self._extra:  # it has waited for a slot of its claim, and taken none of its own
+            self._extra.remove(event.job_id)
+            started_at = at if getattr(event, "unstarted", False) else int(getattr(event, "started_at", at))
+            attempt.wait = (attempt.wait or 0) + started_at - job.since
+            job.since = started_at
+        else:
+            self._running -= 1
+        attempt.run = at - job.since
+        job.since, job.due = at, int(getattr(event, "due_time", None) or at)
 
 
 def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> QueueCommand:

@@ -82,8 +82,6 @@ class ReasonCode(StrEnum):
     `handlers`: [{`wire_name`, `attempts`}]."""
     SOON = "soon"
     """The job is due and waits for a free worker. `queue`, `ahead`: due jobs before it, `due_time`."""
-    SLOTS_WAIT = "slots_wait"
-    """The jobs are so short that the queue's workers mostly wait for the log. Prefetch helps. `queue`."""
     RUNNING = "running"
     """A worker runs the job. `worker_id`, `attempt`, `since`, `lease_expiry`, `last_seen` of the worker."""
     WORKER_SILENT = "worker_silent"

@@ -146,8 +146,6 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     )
     if is_due and not is_full and not without_worker and not is_blocked and not snapshot.held:
         yield _soon(snapshot, job)
-        if queue and snapshot.workers and (advice := snapshot.workers.prefetch_advice(queue)):
-            yield Reason(ReasonCode.SLOTS_WAIT, advice, {"queue": job.queue})
     if job.cancel_requested:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import NoReturn
 from weakref import proxy
 
@@ -197,16 +198,20 @@ class StrictAttempt:
         *,
         marks: tuple[StepMark, ...] = (),
         step: str | None = None,
+        is_alone: bool = False,
     ) -> None:
         """Record a value. The same command cancels the children of the calls named in `cancels`.
 
-        `step` names the step whose value or failure this is.
+        `step` names the step whose value or failure this is. With `is_alone`, nothing else is open, and the
+        engine can refuse the record only for its size.
         """
+        prepare = partial(self.records.prepare, name, text, kind, cancels=cancels, marks=marks)
         if self.host.emitter is not None:
             await self.host.emitter.flush()
-        await self.waves.record(
-            lambda: self.records.prepare(name, text, kind, cancels=cancels, marks=marks), step
-        )
+        if is_alone and self.host.emitter is None:  # followers rely on the engine's word for a finished step
+            await self.waves.record_alone(await prepare(), step)
+        else:
+            await self.waves.record(prepare, step)
 
     def last_notes(self) -> tuple[StepNote, ...]:
         """The notes for a suspension. They withdraw the errors of steps that a deploy has removed."""

@@ -24,6 +24,7 @@ class StrictOperation:
         context: the context variables of the code that has asked for it.
         is_abandoned: set when nobody wants its result any more.
         cause: its mark, if the handler has asked for it while it was handling an exception.
+        is_alone: whether the handler has asked for it outside of any fork.
     """
 
     kind: OperationKind
@@ -33,6 +34,7 @@ class StrictOperation:
         self.name, self.attempt, self.records = name, attempt, attempt.records
         self.context = copy_context()
         self.is_abandoned = False
+        self.is_alone = False
         self.cause: StepMark | None = None
         if method != "ctx.call" and last_try(name, self.records.steps):
             attempt.refuse(f"The name {name!r} is that of a call, so {method} cannot have it.")

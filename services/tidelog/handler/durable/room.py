@@ -43,6 +43,7 @@ class Room:
         self._calls: dict[str, bool] = {}
         """Whether each call is open. The engine reserves a place for its end, as for that of a wait."""
         self._sizes: dict[str, int] = {}
+        self._bytes = 0
         self._newest_failures: dict[str, str] = {}
         self._superseded: dict[str, int] = {}
         self._messages: dict[str, int] = {}
@@ -54,6 +55,7 @@ class Room:
             return
         (name, _), sizes = step.origin, self._sizes
         sizes[step.name] = len(step.name) + self._records.stored_size(step.value)
+        self._bytes += sizes[step.name]
         self._open_waits.discard(step.name)
         if StepMark.ON_CANCEL in (marks := step.marks or ()):
             self._undos = Undos((name, *self._undos.pending))
@@ -76,7 +78,7 @@ class Room:
 
     def remove(self, name: str) -> None:
         """Stop counting a record that was dropped."""
-        del self._sizes[name]
+        self._bytes -= self._sizes.pop(name)
         self._superseded.pop(name, None)
 
     def check(self, name: str, places: int) -> None:
@@ -111,6 +113,11 @@ class Room:
         self._messages.pop(step, None)
 
     @property
+    def is_ample(self) -> bool:
+        """Whether any one record fits, with room to spare for signals that the attempt does not know of."""
+        return not (self._is_over_half_of_bytes or self._is_short(1))
+
+    @property
     def is_full(self) -> bool:
         """Whether no further wait would fit."""
         return len(self._sizes) + self._reserved - len(self._superseded) >= MAX_STEPS
@@ -126,7 +133,7 @@ class Room:
 
     @property
     def _is_over_half_of_bytes(self) -> bool:
-        return sum(self._sizes.values()) + self._undos.room()[1] > MAX_ALL_STEPS_BYTES // 2
+        return self._bytes + self._undos.room()[1] > MAX_ALL_STEPS_BYTES // 2
 
     def _is_short(self, places: int) -> bool:
         return len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES or (

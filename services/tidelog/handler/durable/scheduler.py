@@ -29,7 +29,7 @@ from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.branches import Branch, Fork, RaceDecision
 from tidelog.handler.durable.calls import CallOperation, wait_with_next_calls
 from tidelog.handler.durable.errors import InvalidStep
-from tidelog.handler.durable.operations import StrictOperation
+from tidelog.handler.durable.operations import StrictOperation, WaitOperation
 from tidelog.handler.durable.tries import StepOperation, waiting_for
 from tidelog.handler.failure import CancelJob
 from tidelog.handler.waits import Snooze, Waiting
@@ -79,8 +79,10 @@ class BranchScheduler:
             await _hand_over(awaited)
             return
         idle, self._attempt.on_record = self._attempt.on_record, self._review
-        self._block(self._root, awaited)
         try:
+            if isinstance(awaited, Fork | WaitOperation):  # a signal may have come between the last steps
+                await self._attempt.waves.settle()
+            self._block(self._root, awaited)
             while self._root.awaited is not None or self._working:
                 if self._attempt.ending is not None:
                     raise self._attempt.ending  # noqa: TRY301

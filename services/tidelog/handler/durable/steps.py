@@ -154,6 +154,7 @@ class StrictSteps:
     def _marked(self, operation: OperationT) -> OperationT:
         operation.cause, branch = self._cause, self._scheduler.current
         if isinstance(operation, StrictOperation):
+            operation.is_alone = branch.parent is None
             branch.ask_for(operation)
             self._note_opening(operation)
         return operation
@@ -193,6 +194,8 @@ class StrictSteps:
                 f"The step {name!r} is within Django's `atomic`, whose rollback would not undo its record. "
                 "Move the `atomic` into the function of a step."
             )
+        if isinstance(operation, WaitOperation) and attempt.waves.lead:
+            self._settle_blocking()
         while operation.position is None:
             attempt.check_running()
             attempt.check_replayed(f"begins {name!r}")
@@ -210,6 +213,12 @@ class StrictSteps:
             except BaseException as error:  # noqa: BLE001  the handler must not take it for a failed step
                 attempt.end_with(error)
         return self._result(operation)
+
+    def _settle_blocking(self) -> None:
+        try:
+            self._host.wait_in_thread(self._attempt.waves.settle())
+        except BaseException as error:  # noqa: BLE001  the handler must not take it for a failed step
+            self._attempt.end_with(error)
 
     def _result(self, operation: StrictOperation) -> Any:
         try:
@@ -364,12 +373,16 @@ class StrictSteps:
 
     async def finish(self, error: BaseException | None) -> None:
         """The handler has returned or raised `error`. Raises the ending, if there is one."""
+        if self._must_settle(error):
+            await self._attempt.waves.settle()
         if places := self._places_of_wait():
             await self._attempt.make_room(places)
         self._finish(error)
 
     def finish_blocking(self, error: BaseException | None) -> None:
         """As `finish`, in the handler's thread."""
+        if self._must_settle(error):
+            self._settle_blocking()
         if places := self._places_of_wait():
             self._host.wait_in_thread(self._attempt.make_room(places))
         self._finish(error)
@@ -380,6 +393,11 @@ class StrictSteps:
         ending = self._attempt.ending
         if isinstance(ending, Waiting) and not isinstance(ending, Snooze):  # that one is the application's
             ending.__traceback__ = None
+
+    def _must_settle(self, error: BaseException | None) -> bool:
+        """A job that may run again needs all of its records. A stopped handler leaves them to the log."""
+        has_succeeded = error is None and self._attempt.ending is None
+        return bool(self._attempt.waves.lead) and not (has_succeeded or self._host.is_stopping())
 
     def _places_of_wait(self) -> int:
         """The places that the attempt's wait takes, if records must be dropped for it. Otherwise 0."""

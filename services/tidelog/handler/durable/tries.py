@@ -225,7 +225,8 @@ class StepOperation(StrictOperation):
         failures = self._failures if self._tries else 0
         number = failures + 1 if failures else None
         self.note(ran=self._ran, number=number, error=error[:MAX_NOTE_CHARS] if error or failures else None)
-        await self.attempt.record(name, text, marks=self.marks, step=self.name)
+        is_alone = self.is_alone and name == self.name
+        await self.attempt.record(name, text, marks=self.marks, step=self.name, is_alone=is_alone)
 
     def _encode(self, value: object) -> JsonBytes:
         return self.records.encode(self.name, self._returns, value)

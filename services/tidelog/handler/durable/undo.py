@@ -85,7 +85,8 @@ class UndoOperation(StrictOperation):
 
     async def advance(self) -> None:
         mark = StepMark.NO_RETURN if self._value == NULL else StepMark.ON_CANCEL
-        await self.attempt.record(self.name, self._value, marks=(mark,))
+        is_alone = self.is_alone and mark is StepMark.ON_CANCEL  # a cancellation may precede the other
+        await self.attempt.record(self.name, self._value, marks=(mark,), is_alone=is_alone)
 
     def result(self) -> None:
         if not Undos.of([self.records.steps[self.name]]).pinned:

@@ -7,6 +7,8 @@ order. Three rules make a wave equal to the same records sent one by one:
 - The engine decides a wave in that order too, however often it is repeated. See `StepHost.record`.
 - A record that may drop others is sent alone. It could make room for an earlier record that was refused,
   which a repeat of the wave would then store out of order.
+
+A record that is the only work of its attempt may go ahead instead: see `lead.py`.
 """
 
 from __future__ import annotations
@@ -14,8 +16,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
+from tidelog.handler.durable.lead import Lead
 from tidelog.handler.durable.notes import Notes
 from tidelog.handler.durable.room import Room
 from tidelog.handler.durable.step_port import StepHost, UnsentStep
@@ -35,10 +39,15 @@ class _ReadyStep:
 
 
 class Waves:
-    """Sends the records and polls of one attempt."""
+    """Sends the records and polls of one attempt.
+
+    Attributes:
+        lead: the records that have gone ahead.
+    """
 
     def __init__(self, host: StepHost, records: StepRecords, room: Room, notes: Notes) -> None:
         self._host, self._records, self._room, self._notes = host, records, room, notes
+        self.lead = Lead(host, records)
         self._ready: dict[_ReadyStep, None] = {}
         self._joining = asyncio.Lock()
         """Keeps the place of a record while it waits for a key or for the store of large values."""
@@ -59,6 +68,27 @@ class Waves:
             if not is_wanted():
                 return
             ready = _ReadyStep(await prepare(), step, is_wanted)
+        await self._record_in_wave(ready)
+
+    async def record_alone(self, unsent: UnsentStep, step: str | None) -> None:
+        """As `record`, for a value beside which nothing else is open. It goes ahead if it is sure to fit."""
+        if self.lead.may_grow and self._room.is_ample:
+            unsent.notes = self._notes.take(step or unsent.known.name)
+            if await self.lead.extend(unsent):
+                return
+        await self._record_in_wave(_ReadyStep(unsent, step, lambda: True))
+
+    async def settle(self) -> None:
+        """Let the engine confirm the records that have gone ahead, and learn what has come meanwhile."""
+
+        async def poll(follows: str | None) -> list[StepReply]:
+            return [await self._host.poll((), follows)]
+
+        if self.lead:
+            [reply] = await self.lead.confirm_with(poll)
+            await self._records.add_missed(reply)
+
+    async def _record_in_wave(self, ready: _ReadyStep) -> None:
         self._ready[ready] = None
         try:
             async with self._turn:
@@ -81,8 +111,9 @@ class Waves:
             await asyncio.sleep(0)  # other operations may be ready in this very moment
         if not (wave := self._take_wave()):
             return
+        record = partial(self._host.record, wave[0].unsent.known.name, [each.unsent for each in wave])
         try:
-            replies = await self._host.record(wave[0].unsent.known.name, [each.unsent for each in wave])
+            replies = await self.lead.confirm_with(record)
         except BaseException as error:
             for each in wave:
                 each.reply = error
@@ -107,7 +138,7 @@ class Waves:
                     unsent.drops = self._room.drops(places=2)
                 else:
                     unsent.drops = self._room.drops(ready.step)
-                    unsent.notes = self._notes.take(ready.step or unsent.known.name)
+                    unsent.notes = unsent.notes or self._notes.take(ready.step or unsent.known.name)
                 if is_alone:
                     break
         return wave

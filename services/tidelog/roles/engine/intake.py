@@ -10,6 +10,7 @@ from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state.partition import PartitionState
+from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch
@@ -106,10 +107,13 @@ class Intake:
         and None if it is alone. The reply to a command in an array is in an array, too.
         """
         try:
-            command = parse_command(read_object(value))
+            given = read_object(value)
+            if record.headers:
+                add_new_fields(given, record.headers)
         except NotACommand as error:
             batch.reject(_single(record, value, index), str(error))
             return
+        command = parse_command(given)
         forwarded = value
         if type(command) is Enqueue:
             if index is None and record.key and record.key != command.target_queue.encode():
@@ -153,12 +157,14 @@ class Intake:
         decision = decide(self._state, command, now, position)
 
         if may_park_without_commit and not decision.outputs:
-            batch.parked += 1
+            batch.deferred += 1
         sender = None if index is None else command.reply_to
-        if command.reply_to is None and not isinstance(command, Invalid):
-            batch.add(decision, source=(command, _single(record, value, index)))
+        is_awaited = command.reply_to is not None and UNAWAITED not in record.headers
+        source = None if is_awaited else (command, _single(record, value, index))
+        if CAN_WAIT in record.headers:
+            batch.add_deferred(decision, sender, source)
         else:
-            batch.add(decision, sender)
+            batch.add(decision, sender, source)
         self.unfinished = None if decision.rest is None else (decision, sender)
 
     def continue_command(self, batch: CommitBatch) -> None:

@@ -33,7 +33,7 @@ class LeaseTime:
 
     def next_mark(self) -> Instant | None:
         """When `mark_if_due` has work. None while the last mark waits for its commands."""
-        return self._state.lease_timers.first() if self._mark is None else None
+        return self._state.next_lease_timer() if self._mark is None else None
 
     async def mark_if_due(self, now: Instant) -> None:
         """If a lease has ended by `now`, note where the log ends. Raises `LogError`."""

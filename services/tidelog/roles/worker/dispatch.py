@@ -35,7 +35,7 @@ class DispatchPolicy(ABC):
         """Choose the queue with a backlog that gets all these shares, in one claim."""
 
     def charge(self, queue: QueueName, jobs: int, candidates: Collection[QueueName]) -> None:  # noqa: B027
-        """Count prefetched jobs of a queue, in which all `candidates` would have had a share."""
+        """Count extra jobs of a queue, in which all `candidates` would have had a share."""
 
 
 class Strict(DispatchPolicy):

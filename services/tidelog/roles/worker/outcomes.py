@@ -192,6 +192,13 @@ def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = N
     )
 
 
+def unstarted(grant: Grant) -> ReturnedOutcome:
+    """The worker releases a job whose handler has not begun. The job keeps its place."""
+    outcome = returned(grant)
+    outcome.unstarted = True
+    return outcome
+
+
 def returns_of(grant: Grant) -> int:
     """How often workers could not run the job, since it last recorded a step or waited."""
     return (grant.returned or 0) - (grant.waits or 0) - (grant.earlier_returns or 0)

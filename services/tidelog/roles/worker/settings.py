@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import Final, cast
 
 from tidelog.roles.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
-from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import in_seconds
@@ -64,7 +63,6 @@ class WorkerSettings:
             hang in asyncio's pool count too.
         quarantine_after: for how many seconds a job that no handler accepts is returned to its queue, before
             it is quarantined. During a deploy, another worker may be able to run it.
-        prefetch: how many jobs it may lease beyond its free slots, while a queue has a backlog of short ones.
     """
 
     queues: tuple[str, ...] = ()
@@ -76,7 +74,6 @@ class WorkerSettings:
     cancel_by_exception: bool = True
     max_hanging: int = 16
     quarantine_after: Duration = Duration(600.0)
-    prefetch: int = 0
 
     def __post_init__(self) -> None:
         if isinstance(queues := cast("object", self.queues), str) and queues:
@@ -88,10 +85,6 @@ class WorkerSettings:
         if isinstance(cast("object", self.concurrency), str) or not 1 <= self.concurrency <= MAX_CONCURRENCY:
             raise BadWorkerSettings(
                 f"concurrency is {self.concurrency!r}; it must be 1 to {MAX_CONCURRENCY}."
-            )
-        if type(self.prefetch) is not int or not 0 <= self.prefetch <= MAX_CLAIMED_JOBS:
-            raise BadWorkerSettings(
-                f"prefetch is {self.prefetch!r}; it must be 0 to {MAX_CLAIMED_JOBS} jobs."
             )
 
     def policy(self, declared: tuple[str, ...]) -> DispatchPolicy:

@@ -103,6 +103,10 @@ class Attempts:
         """How far an attempt is."""
         return self._held[key].phase if key in self._held else Phase.CLOSED
 
+    def started_at(self, key: LeaseKey) -> float | None:
+        """When an attempt got its slot. None if it is over."""
+        return self._held[key].received_at if key in self._held else None
+
     def take_actions(self) -> list[Action]:
         """The actions since the last call."""
         actions, self._actions = self._actions, []
@@ -120,10 +124,12 @@ class Attempts:
 
     # Grants and handlers
 
-    def add(self, grant: Grant, requested_at: float, now: float, *, instead: Outcome | None) -> None:
+    def add(
+        self, grant: Grant, requested_at: float, now: float, *, instead: Outcome | None, waited: float = 0.0
+    ) -> None:
         """Start a job that was granted, or report the outcome `instead`.
 
-        `requested_at` is when its claim was sent.
+        `requested_at` is when its claim was sent. An extra job has `waited` for its slot for some seconds.
         """
         key = LeaseKey(grant.job_id, grant.lease)
         if key in self._held:
@@ -142,7 +148,7 @@ class Attempts:
                 grant.wire_name,
                 extra=job_fields(grant),
             )
-            self._reports.add(outcomes.returned(grant), give_up_at=now + self._lease_seconds)
+            self._reports.add(outcomes.unstarted(grant), give_up_at=now + self._lease_seconds)
             return
         lease = self._held[key] = HeldLease(
             grant=grant,
@@ -152,6 +158,7 @@ class Attempts:
             requested_at=requested_at,
             valid_until=valid_until,
             answered_until=valid_until,
+            waited=waited,
         )
         self._newest[grant.job_id] = key
         self._schedule_check(lease)
@@ -159,12 +166,12 @@ class Attempts:
             self._report(lease, outcomes.cancelled(grant))
         elif instead is not None or self.running >= self._concurrency:
             # If an abandoned claim is granted after all, there are more jobs than slots.
-            self._report(lease, instead or outcomes.returned(grant))
+            self._report(lease, instead or outcomes.unstarted(grant))
         else:
             lease.occupies_slot = True
             self.running += 1
             self.started += 1
-            self._actions.append(Start(grant))
+            self._actions.append(Start(grant, lease.holds))
 
     def begin(self, began: Began, now: float) -> None:
         """A handler started."""
@@ -516,6 +523,8 @@ class Attempts:
 
     def _report(self, lease: HeldLease, outcome: Outcome, *, withhold: bool = False) -> None:
         lease.phase = Phase.REPORTED
+        if lease.waited:
+            outcome.waited = from_seconds(lease.waited)
         if lease.read_cursor is not None:
             outcomes.add_cursor(outcome, lease.read_cursor())
         if withhold:

@@ -67,6 +67,7 @@ class HeldLease:
         requested_at: when the last claim or heartbeat for it was sent.
         valid_until: when the lease expires, unless it is renewed.
         answered_until: the same, without the heartbeats that only the log has confirmed.
+        waited: for how many seconds an extra job had waited for its slot at `received_at`.
         occupies_slot: whether the handler counts against the worker's concurrency.
         is_hanging: whether the handler still runs after its timeout. Another job has its slot.
         timeout: seconds that the attempt may take.
@@ -89,6 +90,7 @@ class HeldLease:
     requested_at: float
     valid_until: float
     answered_until: float
+    waited: float = 0.0
     phase: Phase = Phase.RUNNING
     occupies_slot: bool = False
     began_at: float = inf
@@ -108,6 +110,10 @@ class HeldLease:
     def has_ended(self) -> bool:
         """Whether the handler has ended, or never ran."""
         return not (self.occupies_slot or self.is_hanging)
+
+    def holds(self, now: float) -> bool:
+        """Whether the attempt still runs under this lease. It only reads, so any thread may ask."""
+        return self.phase is Phase.RUNNING and now < self.valid_until
 
     def renew(self, sent_at: float, lease_seconds: float) -> Instant:
         """Note that the heartbeat that was sent at `sent_at` renews the lease.

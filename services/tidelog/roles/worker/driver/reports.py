@@ -88,11 +88,6 @@ class Reports:
             sent.is_stored and sent.sent_at <= since for sent in self._sent.values()
         )
 
-    def can_wait(self, delays: Callable[[Outcome], bool], now: float) -> bool:
-        """Whether `take` would return only outcomes that `delays` accepts."""
-        rows = (row for rows in self._waiting.values() for row in rows)
-        return not self._alone and now < self.next_wake() and all(delays(row.outcome) for row in rows)
-
     def add(self, outcome: Outcome, *, give_up_at: float, alone: bool = False) -> None:
         """Report an outcome with the next batch.
 
@@ -151,12 +146,18 @@ class Reports:
         sent = self._sent.pop(command_id, None)
         return [] if sent is None else [row.outcome for row in sent.rows]
 
-    def appended(self, command_ids: Iterable[CommandId], now: float, *, is_durable: bool) -> None:
-        """The log has these commands. The wait for a reply begins now, since an append may be slow."""
+    def appended(self, command_ids: Iterable[CommandId], now: float, *, is_durable: bool) -> list[Outcome]:
+        """The log has these commands. The wait for a reply begins now, since an append may be slow.
+
+        Returns their unconfirmed outcomes.
+        """
+        outcomes: list[Outcome] = []
         for command_id in self._sent.keys() & command_ids:
             sent = self._sent[command_id]
+            outcomes += (row.outcome for row in sent.rows)
             sent.is_stored = is_durable
             sent.repeat_at = now + (self._timeout_if_stored if is_durable else self._timeout)
+        return outcomes
 
     def doubt(self, command_ids: Iterable[CommandId], now: float) -> None:
         """These commands may be lost."""

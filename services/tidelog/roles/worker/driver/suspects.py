@@ -80,6 +80,7 @@ class Suspects:
         else:
             self._leased.append(key)
             returned = outcomes.returned(grant, due=self._next_due(grant, now), reason=_REASON)
+            returned.unstarted = True
             self._attempts.add(grant, sent_at, now, instead=returned)
 
     def advance(self, now: float, *, has_claims: bool, is_stopping: bool) -> list[tuple[Grant, float]]:

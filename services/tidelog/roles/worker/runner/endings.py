@@ -222,7 +222,7 @@ def stopped_outcome(run: HandlerRun, error: BaseException | None = None) -> Outc
         case StopReason.LEASE_LOST:
             return None
         case StopReason.SHUT_DOWN | None:
-            return outcomes.returned(run.grant)
+            return outcomes.returned(run.grant) if run.has_begun else outcomes.unstarted(run.grant)
 
 
 class Forecast(Enum):

@@ -132,6 +132,7 @@ class HandlerRun:
     timeout_left: float | None = None
     waits_for_tables: bool = False
     stop: StopReason | None = None
+    holds_lease: Callable[[float], bool] | None = None
     task: asyncio.Task[None] | None = None
     on_stop: Callable[[], None] | None = None
 

@@ -20,6 +20,8 @@ class AttemptReads(ReadScope):
         count_reader: counts the attempt among those that wait for the tables (True), or no longer.
     """
 
+    may_ask_engines = True
+
     def __init__(
         self,
         since: float,
@@ -51,6 +53,8 @@ class AttemptReads(ReadScope):
 
 class ChunkReads(ReadScope):
     """The reads of a chunk's handler, which serve all of its attempts."""
+
+    may_ask_engines = True
 
     def __init__(self, members: Sequence[ReadScope]) -> None:
         super().__init__(max(member.since for member in members))

@@ -65,7 +65,7 @@ class ThreadEntry(Struct, tag=True):
 
 
 Entry: TypeAlias = AttemptEntry | ThreadEntry | bytes | float
-"""Bytes are the repeat of the latest claim for a queue, with or without prefetch."""
+"""Bytes are the repeat of the latest claim for a queue."""
 
 
 class Scoreboard(HandlerExecutor):

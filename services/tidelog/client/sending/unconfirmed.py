@@ -1,0 +1,89 @@
+"""Tracks the enqueues that have returned before their replies (docs/adr/0024-the-log-confirms.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from math import inf
+from typing import Final, NamedTuple
+
+from tidelog_events.identity import CommandId, JobId, Partition
+from tidelog_events.replies import Reply, Result
+
+_logger: Final = logging.getLogger("tidelog.client.client")
+
+_MAX_LEAD_SECONDS: Final = 1.0
+"""How far a caller may be ahead of an engine. So it soon notices a dead or slow one."""
+
+
+class _Enqueue(NamedTuple):
+    partition: Partition
+    job_id: JobId
+    sent_at: float
+    confirmed: asyncio.Future[None]
+
+
+class Unconfirmed:
+    """The enqueues of one client that went ahead and have no reply yet. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._enqueues: dict[CommandId | None, _Enqueue] = {}
+        self._answered: dict[Partition, float] = {}
+        """When the newest command was sent that the engine of each partition has answered."""
+        self._has_met_refusal = False
+
+    def __bool__(self) -> bool:
+        return bool(self._enqueues)
+
+    def may_grow(self, partition: Partition, now: float) -> bool:
+        """Whether another enqueue may go ahead."""
+        return now - self._answered.get(partition, -inf) < _MAX_LEAD_SECONDS and not self._has_met_refusal
+
+    def add(self, command_id: CommandId, partition: Partition, job_id: JobId, now: float) -> None:
+        """An enqueue is sent. The same job may be on its way already."""
+        if command_id not in self._enqueues:
+            self._enqueues[command_id] = _Enqueue(partition, job_id, now, asyncio.Future())
+
+    def remove(self, command_id: CommandId | None) -> None:
+        """Expect no reply to an enqueue any more."""
+        if (enqueue := self._enqueues.pop(command_id, None)) is not None:
+            enqueue.confirmed.set_result(None)
+
+    def note_answer(self, partition: Partition, sent_at: float) -> None:
+        """An engine has answered a command that was sent at this time."""
+        self._answered[partition] = max(sent_at, self._answered.get(partition, -inf))
+
+    def take(self, reply: Reply) -> None:
+        """Take a reply, if it is for one of these enqueues."""
+        if (enqueue := self._enqueues.get(reply.command_id)) is None:
+            return
+        self.remove(reply.command_id)
+        self.note_answer(reply.partition, enqueue.sent_at)
+        if reply.result not in (Result.OK, Result.DUPLICATE):
+            self._has_met_refusal = True
+            _logger.error(
+                "An engine has refused the job %s as %s, after its enqueue had returned. The job is in the "
+                "topic `rejects`: see `tidelog doctor`. From now on, this client waits for each reply.",
+                enqueue.job_id,
+                reply.result,
+            )
+
+    def forget_before(self, partition: Partition, sent_at: float) -> None:
+        """A command that was sent at this time has its reply, so the earlier replies were lost."""
+        for command_id, enqueue in list(self._enqueues.items()):
+            if enqueue.partition == partition and enqueue.sent_at < sent_at:
+                self.remove(command_id)
+
+    async def wait(self, partition: Partition | None, job_id: JobId | None, timeout: float) -> set[Partition]:
+        """Wait for the replies in a partition or in all, or only for that of a job.
+
+        Returns the partitions whose replies are still missing.
+        """
+        awaited = [
+            each
+            for each in self._enqueues.values()
+            if partition in (None, each.partition) and job_id in (None, each.job_id)
+        ]
+        if awaited:
+            await asyncio.wait([each.confirmed for each in awaited], timeout=timeout)
+        return {each.partition for each in awaited if not each.confirmed.done()}

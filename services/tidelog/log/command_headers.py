@@ -1,0 +1,74 @@
+"""The headers of a record of `commands` that engines heed (docs/contract/commands.md#headers).
+
+An engine refuses a field that it does not know, but ignores such a header. So the fields that every worker
+sends, and that engines of 0.11.0 lack, travel in a header. That needs no negotiation, and holds even if such
+an engine takes over while the command is in the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from tidelog.log.port import NewRecord
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import Claim, Command, Outcome, Report, ReturnedOutcome, StepCommand
+from tidelog_events.instants import Micros
+from tidelog_events.jsontext import Json
+from tidelog_events.parsing import read_object
+from tidelog_events.wire import encode
+
+Header: TypeAlias = tuple[str, bytes]
+
+CAN_WAIT: Final = ("can-wait", b"1")
+"""The sender goes on without a reply, so the commands of this record may share a later transaction."""
+UNAWAITED: Final = ("unawaited", b"1")
+"""The caller has not waited for the reply, so a refused command of this record also goes to `rejects`."""
+_NEW_FIELDS: Final = "new-fields"
+
+
+def command_record(
+    topic: str, partition: int, key: bytes, command: Command, headers: tuple[Header, ...] = ()
+) -> NewRecord:
+    """The record of a command, which engines of the last release accept too."""
+    new: dict[str, object] = {}
+    if isinstance(command, StepCommand) and command.follows is not None:
+        new = {"follows": command.follows}
+        command = replace(command, follows=None)
+    elif type(command) is Claim and command.prefetch:  # the older engine would ignore the worker's promise
+        new = {"prefetch": command.prefetch, "start_within": command.start_within}
+        command = replace(command, prefetch=0, start_within=Micros(0))
+    elif type(command) is Report and any(rows := list(map(_new_fields_of, command.outcomes))):
+        new = {"outcomes": rows}
+        command = replace(command, outcomes=list(map(_without_new_fields, command.outcomes)))
+    if new:
+        headers = (*headers, (_NEW_FIELDS, encode(new)))
+    return NewRecord(topic, partition, key, encode_command(command), headers)
+
+
+def _new_fields_of(row: Outcome) -> dict[str, object]:
+    new: dict[str, object] = {"waited": row.waited} if row.waited else {}
+    if type(row) is ReturnedOutcome and row.unstarted:
+        new["unstarted"] = True
+    return new
+
+
+def _without_new_fields(row: Outcome) -> Outcome:
+    if type(row) is ReturnedOutcome:
+        return replace(row, waited=Micros(0), unstarted=False)
+    return replace(row, waited=Micros(0))
+
+
+def add_new_fields(given: dict[str, Json], headers: Iterable[tuple[str, bytes | None]]) -> None:
+    """Add the fields in the headers of a record to one of its commands. Raises `NotACommand`."""
+    for name, value in headers:
+        if name == _NEW_FIELDS:
+            new = read_object(value)
+            match given.get("outcomes"), new.pop("outcomes", None):
+                case list(rows), list(additions):
+                    for row, addition in zip(rows, additions, strict=False):
+                        if isinstance(row, dict) and isinstance(addition, dict):
+                            row.update(addition)
+            given |= new
