@@ -197,3 +197,4 @@ nav:
       - adr/0021-a-failure-keeps-what-its-repair-needs.md
       - adr/0022-leases-follow-the-log.md
       - adr/0023-an-upgrade-can-be-taken-back.md
+      - adr/0024-the-log-confirms.md
