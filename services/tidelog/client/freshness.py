@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from tidelog.client.errors import EngineBehind, ProjectionBehind
 from tidelog.log.port import LogUnavailable
 from tidelog.util.clock import cancel_and_wait, gather
-from tidelog_events.identity import JobId, Partition
+from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 
@@ -178,10 +178,10 @@ class EnqueueCatchUp:
         self._pings = pings
         self._partitions = partitions
 
-    async def own(self, partition: Partition | None, job_id: JobId | None, timeout: float) -> None:
-        """Wait for the client's enqueues in a partition or in all, or only for that of one job."""
+    async def own(self, subject: JobId | QueueName | None, timeout: float) -> None:
+        """Wait for the client's enqueue of one job, for those in a queue, or for all."""
         began = time.monotonic()
-        for each in await self._exchange.await_enqueues(partition, job_id, min(timeout, _REPLY_SECONDS)):
+        for each in await self._exchange.await_enqueues(subject, min(timeout, _REPLY_SECONDS)):
             await self._ping(each, began, began, timeout)
 
     async def of_all_clients(self, partition: Partition | None, since: float, timeout: float) -> None:

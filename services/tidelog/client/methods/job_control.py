@@ -131,6 +131,7 @@ class JobMethods(ClientBase):
         timeout = in_seconds(timeout)
         check_on_duplicate(on_duplicate)
         known = check_job_id(job_id)
+        await self.reads.for_call(timeout).await_own_enqueues(known, timeout)
         model = await self.reads.current(self._partition_of(known), timeout)
         if (job := await model.job(known)) is None:
             raise InvalidCommand("job_id", f"{known} does not exist, or was purged")

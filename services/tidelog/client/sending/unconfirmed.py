@@ -7,7 +7,7 @@ import logging
 from math import inf
 from typing import Final, NamedTuple
 
-from tidelog_events.identity import CommandId, JobId, Partition
+from tidelog_events.identity import CommandId, JobId, Partition, QueueName, queue_of
 from tidelog_events.replies import Reply, Result
 
 _logger: Final = logging.getLogger("tidelog.client.client")
@@ -74,15 +74,13 @@ class Unconfirmed:
             if enqueue.partition == partition and enqueue.sent_at < sent_at:
                 self.remove(command_id)
 
-    async def wait(self, partition: Partition | None, job_id: JobId | None, timeout: float) -> set[Partition]:
-        """Wait for the replies in a partition or in all, or only for that of a job.
+    async def wait(self, subject: JobId | QueueName | None, timeout: float) -> set[Partition]:
+        """Wait for the reply about one job, for those about a queue, or for all.
 
         Returns the partitions whose replies are still missing.
         """
         awaited = [
-            each
-            for each in self._enqueues.values()
-            if partition in (None, each.partition) and job_id in (None, each.job_id)
+            each for each in self._enqueues.values() if subject in (None, each.job_id, queue_of(each.job_id))
         ]
         if awaited:
             await asyncio.wait([each.confirmed for each in awaited], timeout=timeout)

@@ -1,0 +1,354 @@
+"""An enqueue that no state can refuse returns once the log has it, and reads still find its job."""
+
+import asyncio
+import logging
+import time
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+from tests.at_work import BOUND
+from tests.one_process import OnRealLog
+from tests.providers.waiting import until
+
+from tidelog import (
+    InvalidCommand,
+    JobContext,
+    ObserverContext,
+    PayloadTooLarge,
+    ProjectionBehind,
+    ReplyTimeout,
+    Signal,
+)
+from tidelog.client.methods import reading
+from tidelog.client.sending import unconfirmed
+from tidelog.core.rules import creation
+from tidelog.log.port import LogUnavailable, TopicPartition
+from tidelog.roles.engine import intake
+from tidelog_events.codec import values_in
+from tidelog_events.identity import partition_of
+from tidelog_events.jsontext import loads
+
+PARTITIONS = 2
+HOUR = 3_600
+NEAR = "near"
+FAR = next(queue for queue in "abcdefgh" if partition_of(queue, PARTITIONS) != partition_of(NEAR, PARTITIONS))
+BESIDE = next(
+    queue for queue in "abcdefgh" if partition_of(queue, PARTITIONS) == partition_of(NEAR, PARTITIONS)
+)
+
+
+class Site(OnRealLog):
+    """An installation whose engine can freeze before its commits, or lose its replies."""
+
+    loses_replies = False
+
+    def engine(self):
+        self._frozen = set()
+        open_writer = self.log.writer
+
+        async def writer(transactional_id, **options):
+            opened = await open_writer(transactional_id, **options)
+            append = opened.append
+
+            async def commit(records, *, timeout):
+                await until(lambda: transactional_id not in self._frozen, 4 * BOUND)
+                if self.loses_replies:
+                    records = [record for record in records if record.topic != self.topics.replies]
+                await append(records, timeout=timeout)
+
+            opened.append = commit
+            return opened
+
+        self.log.writer = writer
+        return super().engine()
+
+    @asynccontextmanager
+    async def frozen(self, queue=NEAR, client=None):
+        """Freeze the partition of a queue, just after its engine has replied to a client."""
+        await (client or self.client).enqueue("awaited", queue=queue, key="awaited", delay=HOUR)
+        self._frozen.add(self.topics.transactional_id(partition_of(queue, PARTITIONS)))
+        try:
+            yield
+        finally:
+            self._frozen.clear()
+
+    async def values(self, topic):
+        """All messages of a topic."""
+        found = []
+        for partition in range(await self.log.partitions(topic)):
+            source = TopicPartition(topic, partition)
+            end = await self.log.end_offset(source)
+            reader = await self.log.reader({source: 0})
+            while reader.position(source) < end:
+                records = await reader.read(max_records=1_000, timeout=0.1)
+                found += [loads(value) for record in records for value in values_in(record.value)]
+            await reader.close()
+        return found
+
+    async def pings(self):
+        """How many heartbeats without leases were sent. Only reads send those."""
+        commands = await self.values(self.topics.commands)
+        return len([each for each in commands if each["type"] == "heartbeat" and not each["leases"]])
+
+    async def outlasting_the_freeze(self, read):
+        """Start a read, and return its task once the read has ended or has asked the engine."""
+        before = await self.pings()
+        task = asyncio.ensure_future(read)
+
+        async def has_ended_or_asked():
+            return task.done() or await self.pings() > before
+
+        await until(has_ended_or_asked, BOUND)
+        return task
+
+
+@pytest.fixture
+def installed_schemas():
+    return ["log", "tables"]
+
+
+@pytest.fixture
+def long_lead(monkeypatch):
+    """A busy machine can take more than the default second from one line of a test to the next."""
+    monkeypatch.setattr(unconfirmed, "_MAX_LEAD_SECONDS", HOUR)
+
+
+@pytest.fixture
+async def site(postgres_dsn, long_lead):  # noqa: ARG001
+    async with Site(postgres_dsn, postgres_dsn).running(PARTITIONS) as running, running.projector():
+        yield running
+
+
+@pytest.fixture
+async def on_each_log(log_address, postgres_dsn):
+    async with Site(log_address, postgres_dsn).running(PARTITIONS) as running, running.projector():
+        yield running
+
+
+async def ids_of(jobs):
+    return {job.job_id async for job in jobs}
+
+
+@pytest.mark.main_path
+async def test_a_plain_enqueue_returns_beside_a_frozen_engine_but_not_for_long(on_each_log):
+    site, returned = on_each_log, {}
+
+    async def enqueue_until_one_waits():
+        async with site.frozen():
+            frozen_at = time.monotonic()
+            with suppress(ReplyTimeout, LogUnavailable):
+                while True:
+                    lead = time.monotonic() - frozen_at
+                    returned[await site.client.enqueue("plain", queue=NEAR, timeout=1)] = lead
+                    assert lead < 1
+        return returned
+
+    await until(enqueue_until_one_waits, BOUND)  # a busy machine may let the whole second pass
+    assert await ids_of(site.client.jobs(wire_name="plain")) >= returned.keys()
+
+
+async def test_only_an_enqueue_that_no_state_can_refuse_goes_ahead(site):
+    client = site.client
+    parent = await client.enqueue("parent", queue=NEAR)
+    batch = await client.enqueue("batch", queue=NEAR, batch=True)
+    refusable = [
+        {"key": "invoice-1"},
+        {"unique_key": "invoice"},
+        {"parents": [parent]},
+        {"member_of": batch},
+        {"batch": True},
+        {"command_id": "first"},
+    ]
+    plain = [
+        {},
+        {"delay": HOUR, "tags": ["a"], "priority": "high", "actor": "ann", "concurrency_key": "tenant"},
+        {"order_key": "line", "expires_in": HOUR},
+        {"signal": Signal()},
+    ]
+    async with site.frozen():
+        waiting = [asyncio.create_task(client.enqueue("job", queue=NEAR, **each)) for each in refusable]
+        returned = [await client.enqueue("job", queue=NEAR, **each) for each in plain]
+        assert client.pending == len(refusable)
+        assert not any(task.done() for task in waiting)
+    returned += await asyncio.gather(*waiting)
+    assert await ids_of(client.jobs(wire_name="job")) == {*returned}
+
+
+async def test_the_first_enqueue_of_a_client_in_each_partition_waits(site):
+    async with site.app.client() as second, site.frozen():
+        await second.enqueue("plain", queue=FAR)
+        first = asyncio.create_task(second.enqueue("plain", queue=NEAR))
+        await until(lambda: second.pending or first.done(), BOUND)
+        assert not first.done()
+        first.cancel()
+
+
+async def by_get(client, job_id):
+    return await client.get(job_id) is not None
+
+
+async def in_its_queue(client, job_id):
+    return job_id in await ids_of(client.jobs(queue=NEAR))
+
+
+async def among_all(client, job_id):
+    return job_id in await ids_of(client.jobs())
+
+
+async def by_dry_run(client, _):
+    return (await client.jobs(wire_name="plain").cancel(dry_run=True)).matched == 1
+
+
+async def by_why(client, job_id):
+    return (await client.why(job_id)).state == "Scheduled"
+
+
+async def by_timeline(client, job_id):
+    return await client.timeline(job_id) is not None
+
+
+async def by_rerun(client, job_id):
+    with pytest.raises(InvalidCommand) as refusal:
+        await client.rerun(job_id)
+    return "does not exist" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("read", [by_get, in_its_queue, among_all, by_dry_run, by_why, by_timeline, by_rerun])
+async def test_a_caller_reads_its_own_enqueue(site, read, monkeypatch):
+    monkeypatch.setattr(reading, "_WHY_SECONDS", BOUND)
+    async with site.frozen():
+        job_id = await site.client.enqueue("plain", queue=NEAR)
+        finding = await site.outlasting_the_freeze(read(site.client, job_id))
+    assert await finding
+
+
+async def test_a_sync_client_reads_its_own_enqueue(site):
+    client = site.app.sync_client()
+    try:
+        await asyncio.to_thread(client.enqueue, "awaited", queue=NEAR)
+        async with site.frozen():
+            job_id = await asyncio.to_thread(client.enqueue, "plain", queue=NEAR)
+            getting = await site.outlasting_the_freeze(asyncio.to_thread(client.get, job_id))
+        assert (await getting).state == "Scheduled"
+    finally:
+        await asyncio.to_thread(client.close)
+
+
+@pytest.mark.usefixtures("long_lead")
+@pytest.mark.parametrize("read", [by_get, among_all])
+async def test_a_caller_reads_its_own_enqueue_even_if_the_reply_was_lost(on_each_log, read):
+    site = on_each_log
+    await site.client.enqueue("awaited", queue=NEAR)
+    site.loses_replies = True
+    job_id = await site.client.enqueue("plain", queue=NEAR)
+    await until(lambda: site.projection.job(job_id), BOUND)
+    site.loses_replies = False
+
+    assert await read(site.client, job_id)
+    async with site.frozen():
+        assert await read(site.client, job_id), "the client no longer waits for that reply"
+
+
+async def test_only_reads_that_may_lack_an_own_job_need_the_engine(site):
+    client = site.client
+    earlier = await client.enqueue("earlier", queue=NEAR)
+    beside = await client.enqueue("earlier", queue=BESIDE)
+    far = await client.enqueue("earlier", queue=FAR)
+    async with site.frozen():
+        job_id = await client.enqueue("plain", queue=NEAR)
+
+        assert (await client.get(earlier)).state == "Scheduled"
+        assert await client.get(f"{NEAR}/missing") is None
+        assert await ids_of(client.jobs(queue=FAR)) == {far}
+        assert await ids_of(client.jobs(queue=BESIDE)) == {beside}
+        assert (await client.jobs(queue=BESIDE).cancel(dry_run=True)).matched == 1
+        assert (await client.why(job_id)).state is None, "it explains instead of raising"
+        for read in (client.get(job_id, timeout=0.1), client.jobs().page(timeout=0.1)):
+            with pytest.raises(ProjectionBehind, match="Check that an engine runs"):
+                await read
+
+
+def refuse_payloads(patch):
+    patch.setattr(creation, "MAX_PAYLOAD_BYTES", 4)
+    return PayloadTooLarge
+
+
+def refuse_as_invalid(patch):
+    parse = intake.parse_command
+    patch.setattr(intake, "parse_command", lambda given: parse(given | {"priority": "unheard of"}))
+    return InvalidCommand
+
+
+@pytest.mark.parametrize("refuse", [refuse_payloads, refuse_as_invalid])
+async def test_after_a_late_refusal_the_job_is_in_rejects_and_the_client_waits(
+    site, monkeypatch, caplog, refuse
+):
+    await site.client.enqueue("awaited", queue=NEAR)
+    with monkeypatch.context() as patch:
+        error = refuse(patch)  # as an engine of another release might
+        job_id = await site.client.enqueue("plain", "refused late", queue=NEAR)
+
+        assert await site.client.get(job_id) is None
+        [logged] = [each for each in caplog.records if each.levelno == logging.ERROR]
+        assert job_id in logged.getMessage()
+        with pytest.raises(error):
+            await site.client.enqueue("plain", "refused in time", queue=NEAR)
+    [rejected] = await site.values(site.topics.rejects)
+    assert (rejected["job_id"], rejected["payload"]) == (job_id, "refused late")
+
+
+@pytest.mark.usefixtures("long_lead")
+async def test_an_action_finds_what_another_client_has_just_enqueued(on_each_log):
+    site = on_each_log
+    async with site.app.client() as second:
+        jobs = second.jobs(tags=["order-7"])
+        async with site.frozen():
+            job_id = await site.client.enqueue("remind", queue=NEAR, delay=HOUR, tags=["order-7"])
+            assert (await jobs.cancel(dry_run=True)).matched == 0
+            assert await site.pings() == 0, "a dry run needs no engine"
+            cancelling = await site.outlasting_the_freeze(jobs.cancel())
+        assert (await cancelling).done == 1
+        assert (await second.get(job_id)).state == "Cancelled"
+
+
+async def test_an_action_says_that_it_may_have_missed_jobs_without_an_engine(site):
+    await site.client.enqueue("remind", queue=FAR, key="known", tags=["order-7"])
+    async with site.app.client() as second, site.frozen():
+        await site.client.enqueue("remind", queue=NEAR, tags=["order-7"])
+        with pytest.raises(ProjectionBehind, match=r"may have missed jobs.*an engine runs"):
+            await second.jobs(queue=NEAR).purge(timeout=0.5)
+        assert (await second.jobs(queue=FAR).cancel()).done == 1
+
+
+@pytest.mark.parametrize("read", [by_get, in_its_queue, among_all])
+async def test_a_handler_finds_a_job_that_was_enqueued_just_before_its_own(site, read):
+    found = asyncio.Future()
+
+    @site.app.job("read", queue=FAR)
+    async def handler(ctx: JobContext, job_id: str) -> None:
+        found.set_result(await read(ctx.client, job_id))
+
+    async def enqueue_and_run(job_id):
+        await site.client.enqueue(handler.job(job_id))
+        return await found
+
+    async with site.worker():
+        async with site.frozen():
+            job_id = await site.client.enqueue("plain", queue=NEAR)
+            finding = await site.outlasting_the_freeze(enqueue_and_run(job_id))
+        assert await finding
+
+
+async def test_the_reads_of_an_observer_send_no_command(site):
+    seen = []
+
+    @site.app.observer("read", states=["Scheduled"], start="beginning")
+    async def observe(_: ObserverContext) -> None:
+        async with site.app.client() as client:
+            seen.append((await client.get(f"{NEAR}/missing"), await ids_of(client.jobs())))
+
+    job_id = await site.client.enqueue("plain", queue=NEAR)
+    async with site.observer("read"):
+        await until(lambda: seen, BOUND)
+    assert seen == [(None, {job_id})]
+    assert [each["type"] for each in await site.values(site.topics.commands)] == ["enqueue"]
