@@ -54,7 +54,9 @@ async def test_a_client_that_only_sends_reads_nothing(log, client, engine, read)
 
 async def test_an_idle_client_stops_reading_and_skips_what_it_has_missed(log, client, engine, read):
     for _ in range(2):
-        await client.enqueue("x")
+        before = len(read)
+        await client.enqueue("x")  # the second one returns before its reply
+        await until(lambda: len(read) > before)  # noqa: B023
         await reply_to_others(log, client, 50)
     assert [record.key == b"other" for record in read] == 2 * [False, True, True, True]
     assert len(engine.commands) == 2

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 import pytest
-from tests.client.core_engine import CoreEngine, ProbedLog, running_engine
+from tests.client.core_engine import CoreEngine, ProbedLog, running_engine, until
 
 from tidelog.app import App
 from tidelog.client.building.newjob import NewJob
@@ -42,6 +42,7 @@ async def test_defaults(client: Client, engine: CoreEngine) -> None:
     assert client.pending == 0
 
     job_id = await client.enqueue(REQUEST)
+    await until(lambda: job_id in engine.jobs)
     assert (engine.jobs[job_id].queue, engine.jobs[job_id].retry) == ("billing", RetryPolicy(3))
 
 
@@ -79,6 +80,7 @@ async def test_delay_counts_from_now(client: Client, engine: CoreEngine) -> None
     earliest = from_datetime(datetime.now(UTC) + delay)
     jobs = [await client.enqueue("x", delay=60.5), await client.enqueue("x", delay=delay)]
     latest = from_datetime(datetime.now(UTC) + delay)
+    await until(lambda: len(engine.jobs) == 2)
     assert all(earliest <= engine.jobs[job_id].due_time <= latest for job_id in jobs)
 
 

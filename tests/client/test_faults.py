@@ -39,7 +39,7 @@ async def test_enqueues_and_triggers_are_sent_again_after_a_lost_reply(
     await client.put_schedule(Schedule("default/nightly", "0 3 * * *", "x"))
     engine.commands.clear()
     engine.lose(1)
-    enqueued = await client.enqueue("x", timeout=0.5)
+    enqueued = await client.enqueue("x", key="awaited", timeout=0.5)
     engine.lose(1)
     triggered = await client.trigger_schedule("default/nightly", timeout=0.5)
 
@@ -138,7 +138,7 @@ async def test_failed_append_is_repeated(
     job_id = await client.enqueue("x", timeout=60)  # long before half of the time
     log.failures = [(failure, is_appended)]
     sent = await client.send("x")
-    after = await client.enqueue("after")
+    after = await client.enqueue("after", key="awaited")
     assert list(engine.jobs) == [job_id, sent, after]
 
 

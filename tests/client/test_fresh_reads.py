@@ -15,7 +15,8 @@ from tests.one_process import OnRealLog
 from tests.providers.waiting import until
 
 from tidelog import GiveUp, JobContext, ObserverContext, StrictContext
-from tidelog.client import freshness
+from tidelog.client.sending.exchange import Exchange
+from tidelog.inspection.lag import end_of_events
 from tidelog.log.address import open_log
 from tidelog_events.identity import partition_of
 from tidelog_projections.projection import Projection
@@ -36,10 +37,26 @@ def installed_schemas():
 @pytest.fixture
 def lookups(monkeypatch):
     """The partitions whose ends a client has looked up."""
-    asked, start = [], freshness.LogEnds._start  # noqa: SLF001
-    monkeypatch.setattr(
-        freshness.LogEnds, "_start", lambda ends, partition: asked.append(partition) or start(ends, partition)
-    )
+    asked = []
+
+    def count(log, topic, partition):
+        asked.append(partition)
+        return end_of_events(log, topic, partition)
+
+    monkeypatch.setattr("tidelog.client.client.end_of_events", count)
+    return asked
+
+
+@pytest.fixture
+def pings(monkeypatch):
+    """The partitions whose engines a read has waited for."""
+    asked, ping = [], Exchange.ping
+
+    async def count(exchange, partition):
+        asked.append(partition)
+        return await ping(exchange, partition)
+
+    monkeypatch.setattr(Exchange, "ping", count)
     return asked
 
 
@@ -253,13 +270,14 @@ async def test_a_cancel_by_tag_finds_what_another_client_has_just_enqueued(log_a
         assert (await jobs.cancel()).done == 2
 
 
-async def test_an_attempt_catches_up_once_and_only_where_it_must(postgres_dsn, lookups):
+async def test_an_attempt_catches_up_once_and_only_where_it_must(postgres_dsn, lookups, pings):
     async with installation(postgres_dsn, postgres_dsn) as site:
         seen = []
 
         @site.app.job("read", queue=NEAR)
         async def read(ctx: JobContext, job_ids: list[str], lists: bool = False) -> None:
             lookups.clear()
+            pings.clear()
             for job_id in job_ids:
                 await asyncio.gather(ctx.client.get(job_id), ctx.client.get(job_id))
                 async with site.app.client() as client:
@@ -267,16 +285,16 @@ async def test_an_attempt_catches_up_once_and_only_where_it_must(postgres_dsn, l
             for _ in range(2 * lists):
                 await ctx.client.jobs().page()
             await ctx.dependency_output(succeeded)
-            seen.append(sorted(lookups))
+            seen.append((sorted(lookups), sorted(pings)))
 
         async with site.projector(), site.worker():
             succeeded, failed = [await site.client.enqueue(site.export.job(each)) for each in (False, True)]
             await asyncio.gather(site.client.wait(succeeded), site.client.wait(failed))
             for job, expected in (
-                (read.job([]), []),
-                (read.job([succeeded]), []),
-                (read.job([failed, succeeded, failed]), [partition_of(FAR, PARTITIONS)]),
-                (read.job([failed], lists=True), [0, 1, 2]),
+                (read.job([]), ([], [])),
+                (read.job([succeeded]), ([], [])),
+                (read.job([failed, succeeded, failed]), ([partition_of(FAR, PARTITIONS)], [])),
+                (read.job([failed], lists=True), ([0, 1, 2], [0, 1, 2])),
             ):
                 await site.client.enqueue(job)
                 assert await first(seen) == expected

@@ -84,7 +84,7 @@ async def test_without_a_catch_up_only_a_success_is_returned(postgres_dsn, monke
         async with site.projector(), site.worker():
             ids = right, wrong = await site.client.enqueue_many([answer.job("right"), answer.job("fails")])
             await asyncio.gather(*map(site.client.wait, ids))
-        await site.client.enqueue(answer.job("unprojected"))
+        await site.client.enqueue(answer.job("unprojected"), key="awaited")
 
         async with App(site.settings).client() as second:
             assert (await second.wait(right, timeout=3_600)).state == "Succeeded"
