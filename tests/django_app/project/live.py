@@ -114,6 +114,11 @@ class Running(TestCase):
         assert finished(found).return_value == "found"
         assert finished(counted).return_value == Order.objects.count()
 
+    def test_the_result_of_a_job_exists_once_the_client_has_enqueued_it(self):
+        for _ in range(20):  # all but the first return before the engine has replied
+            job_id = app.sync_client().enqueue("orders.tasks.count_orders", {}, queue="mail", delay=3_600)
+            assert tasks.count_orders.get_result(job_id).status == "READY"
+
     def test_another_process_finds_the_long_queue_of_an_id(self):
         result = tasks.far_away.using(queue_name="a-queue-that-no-setting-names").enqueue()
         job_id = f"{result.task.queue_name}/{result.id[-41:-9]}"
