@@ -25,7 +25,6 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 
 if TYPE_CHECKING:
-    from tidelog.client.sending.exchange import Exchange
     from tidelog_projections.projection import Projection
 
 _REPLY_SECONDS: Final = 0.5
@@ -168,20 +167,25 @@ class EnqueueCatchUp:
     Its methods raise `EngineBehind` after their timeout.
 
     Args:
-        exchange: knows the client's own enqueues.
+        await_replies: `Exchange.await_enqueues`, which knows the client's own enqueues.
         pings: shares the calls of `Exchange.ping`.
         partitions: as in `LogCatchUp`.
     """
 
-    def __init__(self, exchange: Exchange, pings: LogEnds, partitions: Callable[[], int]) -> None:
-        self._exchange = exchange
+    def __init__(
+        self,
+        await_replies: Callable[[JobId | QueueName | None, float], Awaitable[set[Partition]]],
+        pings: LogEnds,
+        partitions: Callable[[], int],
+    ) -> None:
+        self._await_replies = await_replies
         self._pings = pings
         self._partitions = partitions
 
     async def own(self, subject: JobId | QueueName | None, timeout: float) -> None:
         """Wait for the client's enqueue of one job, for those in a queue, or for all."""
         began = time.monotonic()
-        for each in await self._exchange.await_enqueues(subject, min(timeout, _REPLY_SECONDS)):
+        for each in await self._await_replies(subject, min(timeout, _REPLY_SECONDS)):
             await self._ping(each, began, began, timeout)
 
     async def of_all_clients(self, partition: Partition | None, since: float, timeout: float) -> None:
