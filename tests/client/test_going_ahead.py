@@ -90,7 +90,7 @@ class Site(OnRealLog):
         commands = await self.values(self.topics.commands)
         return len([each for each in commands if each["type"] == "heartbeat" and not each["leases"]])
 
-    async def outlasting_the_freeze(self, read):
+    async def started(self, read):
         """Start a read, and return its task once the read has ended or has asked the engine."""
         before = await self.pings()
         task = asyncio.ensure_future(read)
@@ -218,7 +218,7 @@ async def test_a_caller_reads_its_own_enqueue(site, read, monkeypatch):
     monkeypatch.setattr(reading, "_WHY_SECONDS", BOUND)
     async with site.frozen():
         job_id = await site.client.enqueue("plain", queue=NEAR)
-        finding = await site.outlasting_the_freeze(read(site.client, job_id))
+        finding = await site.started(read(site.client, job_id))
     assert await finding
 
 
@@ -228,7 +228,7 @@ async def test_a_sync_client_reads_its_own_enqueue(site):
         await asyncio.to_thread(client.enqueue, "awaited", queue=NEAR)
         async with site.frozen():
             job_id = await asyncio.to_thread(client.enqueue, "plain", queue=NEAR)
-            getting = await site.outlasting_the_freeze(asyncio.to_thread(client.get, job_id))
+            getting = await site.started(asyncio.to_thread(client.get, job_id))
         assert (await getting).state == "Scheduled"
     finally:
         await asyncio.to_thread(client.close)
@@ -236,17 +236,23 @@ async def test_a_sync_client_reads_its_own_enqueue(site):
 
 @pytest.mark.usefixtures("long_lead")
 @pytest.mark.parametrize("read", [by_get, among_all])
-async def test_a_caller_reads_its_own_enqueue_even_if_the_reply_was_lost(on_each_log, read):
-    site = on_each_log
-    await site.client.enqueue("awaited", queue=NEAR)
-    site.loses_replies = True
-    job_id = await site.client.enqueue("plain", queue=NEAR)
-    await until(lambda: site.projection.job(job_id), BOUND)
-    site.loses_replies = False
+async def test_a_caller_reads_its_own_enqueue_even_if_the_reply_was_lost(log_address, postgres_dsn, read):
+    async with Site(log_address, postgres_dsn).running(PARTITIONS) as site:
+        async with site.projector():
+            await site.client.get(await site.client.enqueue("awaited", queue=NEAR))
+        site.loses_replies = True
+        job_id = await site.client.enqueue("plain", queue=NEAR)
 
-    assert await read(site.client, job_id)
-    async with site.frozen():
-        assert await read(site.client, job_id), "the client no longer waits for that reply"
+        async def is_created():
+            return job_id in str(await site.values(site.topics.transitions))
+
+        await until(is_created, BOUND)
+        site.loses_replies = False
+        finding = await site.started(read(site.client, job_id))
+        async with site.projector():
+            assert await finding
+            async with site.frozen():
+                assert await read(site.client, job_id), "the client no longer waits for that reply"
 
 
 async def test_only_reads_that_may_lack_an_own_job_need_the_engine(site):
@@ -306,7 +312,7 @@ async def test_an_action_finds_what_another_client_has_just_enqueued(on_each_log
             job_id = await site.client.enqueue("remind", queue=NEAR, delay=HOUR, tags=["order-7"])
             assert (await jobs.cancel(dry_run=True)).matched == 0
             assert await site.pings() == 0, "a dry run needs no engine"
-            cancelling = await site.outlasting_the_freeze(jobs.cancel())
+            cancelling = await site.started(jobs.cancel())
         assert (await cancelling).done == 1
         assert (await second.get(job_id)).state == "Cancelled"
 
@@ -335,7 +341,7 @@ async def test_a_handler_finds_a_job_that_was_enqueued_just_before_its_own(site,
     async with site.worker():
         async with site.frozen():
             job_id = await site.client.enqueue("plain", queue=NEAR)
-            finding = await site.outlasting_the_freeze(enqueue_and_run(job_id))
+            finding = await site.started(enqueue_and_run(job_id))
         assert await finding
 
 
