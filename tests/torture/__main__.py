@@ -11,7 +11,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.torture.load import Mix
 from tests.torture.run import Options, arguments, execute
 
 
@@ -19,19 +18,11 @@ def main() -> int:
     """Run it from the command line."""
     parser = arguments("tests.torture", __doc__, 600.0)
     parser.add_argument("--log", choices=("kafka", "postgres"), default="kafka")
-    parser.add_argument("--prefetch", type=int, default=0, help="for the workers; adds bursts of short jobs")
     parser.add_argument("--up", action="store_true", help="run engines and workers together, in `tidelog up`")
     given = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="tidelog-torture-"))
     options = Options(
-        given.seed,
-        given.seconds,
-        settle_seconds=given.settle_seconds,
-        repacks=True,
-        pipes=True,
-        prefetch=given.prefetch,
-        up=given.up,
-        mix=Mix(bursts=0.15 if given.prefetch else 0.0),
+        given.seed, given.seconds, settle_seconds=given.settle_seconds, repacks=True, pipes=True, up=given.up
     )
     outcome = execute("Torture", options, given.log, folder)
     return 1 if outcome is None or outcome.problems else 0

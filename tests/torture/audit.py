@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from tests.torture.books import Books
 from tests.torture.calls import CallAudit
-from tests.torture.history import History, check_handlers, check_parents, check_steps
+from tests.torture.history import History, check_handlers, check_parents, check_starts, check_steps
 from tests.torture.jobs import OBSERVED_STATES, PIPED, Kind, expected_state, is_poison
 from tests.torture.journal import Journal, Line, runs_of
 from tests.torture.limits import Limits
@@ -25,7 +25,7 @@ from tests.torture.undos import begins_undos, check_undos
 from tidelog.log.port import Isolation, Log, LogUnavailable, Reader, TopicPartition
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
-from tidelog_events.identity import JobId, Partition, ScheduleId, partition_of
+from tidelog_events.identity import JobId, Partition, ScheduleId, is_generated, partition_of
 from tidelog_events.identity import Sequence as Number
 from tidelog_events.instants import SECOND, Instant, Micros, from_datetime
 from tidelog_events.jsontext import loads
@@ -71,6 +71,8 @@ class Audit:
         unended: the jobs that have not ended.
         ends: the last event of each partition.
         limits: follows order keys, deadlines, limits and pauses.
+        doubted: by job, the leases of which the log cannot know whether they have started, because an
+            engine's clock has leapt or `commands` has lost records. Only the simulation adds any.
     """
 
     def __init__(
@@ -89,6 +91,7 @@ class Audit:
         self.counts: Counter[str] = Counter()
         self.unended: set[JobId] = set()
         self.limits = Limits()
+        self.doubted: dict[JobId, set[int]] = {}
         numbers = [Partition(number) for number in range(partitions)]
         self.ends = dict.fromkeys(numbers, Number(-1))
         self._times = dict.fromkeys(numbers, Instant(0))
@@ -122,8 +125,12 @@ class Audit:
         self._sent.update(job_id for job_id in job_ids if job_id not in self._last_events)
 
     def acknowledged(self, job_ids: Iterable[JobId]) -> None:
-        """An engine has acknowledged these jobs."""
+        """An engine or the log has acknowledged these jobs."""
         self._acknowledged.update(job_id for job_id in job_ids if job_id not in self._last_events)
+
+    def may_be_lost(self, job_ids: Iterable[JobId]) -> None:
+        """Only the log had acknowledged these jobs, and retention may have deleted their commands."""
+        self._acknowledged.difference_update(job_ids)
 
     def got_result(self, job_id: JobId, state: JobState, value: object) -> None:
         """A caller was told that a job has ended with this output or cause."""
@@ -274,6 +281,8 @@ class Audit:
             self._first_ends.setdefault(job_id, event)
         else:
             self.unended.add(job_id)
+        if isinstance(event, Leased) and event.extra:
+            self.counts.update(["extra jobs", f"extra jobs: {event.queue}"])
         first = events[0]
         if (
             isinstance(event, Leased)
@@ -313,7 +322,9 @@ class Audit:
         journal = self._handler_lines.pop(job_id, [])
         self._report(check_undos(history.events, (line["lease"] for line in journal)))
         undoes_from = next((event.sequence for event in history.events if begins_undos(event)), inf)
-        for life, lines, kept_steps in history.lives(journal):
+        for life, written, kept_steps in history.lives(journal):
+            self._report(check_starts(life, written, self.doubted.get(job_id, ())))
+            lines = life.with_logged_attempts(written)
             self._report(check_handlers(life, runs_of(lines), undoes_from))
             self._report(check_steps(life, lines, kept_steps))
         self.counts[f"jobs: {history.state}"] += 1
@@ -364,7 +375,8 @@ def _expected_end(history: History) -> JobState | None:
     if isinstance(first, Enqueued) and first.queue == PIPED and is_poison(loads(first.payload)["value"]):
         return JobState.DEAD_LETTERED
     if not isinstance(first, Enqueued) or first.caller is None:
-        return expected_state(history.job_id)
+        has_kind = not is_generated(history.job_id.partition("/")[2])
+        return expected_state(history.job_id) if has_kind else JobState.SUCCEEDED
     cause = CancelCause.parse(getattr(history.events[-1], "terminal_cause", None))
     if first.wire_name not in set(Kind) or cause.kind is CancelKind.CALLER_ENDED:
         return None

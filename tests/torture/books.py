@@ -14,7 +14,7 @@ from tests.torture.journal import Line
 
 from tidelog_events.identity import JobId
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Enqueued, JobEvent, LeaseExpired, StepRecorded
+from tidelog_events.transitions import Enqueued, JobEvent, LeaseExpired, Returned, StepRecorded
 
 
 @dataclass(slots=True)
@@ -23,12 +23,14 @@ class Account:
 
     Attributes:
         lost: the attempts of the saga and its children whose leases expired. They may book after an undo.
+        unstarted: how many leases of each job `ctx.attempt` leaves out.
     """
 
     lines: list[Line] = field(default_factory=list)
     state: JobState | None = None
     is_past_return: bool = False
     lost: set[tuple[JobId, int]] = field(default_factory=set)
+    unstarted: Counter[JobId] = field(default_factory=Counter)
 
     def check(self) -> Iterator[str]:
         """Compare what is left with the end of the saga."""
@@ -67,7 +69,9 @@ class Books:
         if (account := self._of_job.get(event.job_id)) is None:
             return
         if isinstance(event, LeaseExpired):
-            account.lost.add((event.job_id, event.attempt))
+            account.lost.add((event.job_id, event.attempt - account.unstarted[event.job_id]))
+        elif isinstance(event, Returned) and event.unstarted:
+            account.unstarted[event.job_id] += 1
         if event.wire_name == Kind.SAGA:
             account.state = event.state
             account.is_past_return |= isinstance(event, StepRecorded) and event.name.endswith(NO_RETURN)

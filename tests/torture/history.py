@@ -57,6 +57,11 @@ class Lease:
     expiry: Instant
     ended_by: list[JobTransition] = field(default_factory=list)
 
+    @property
+    def is_unstarted(self) -> bool:
+        """Whether the log says that no handler has begun under it."""
+        return any(isinstance(end, Returned) and end.unstarted for end in self.ended_by)
+
 
 @dataclass(slots=True)
 class History:
@@ -99,6 +104,15 @@ class History:
             kept = kept[: getattr(events[0], "kept_steps", None)]
             yield History(self.job_id, events, leases), own, kept
             kept = [*kept, *(event.name for event in events if isinstance(event, StepRecorded))]
+
+    def ctx_attempt(self, attempt: int) -> int:
+        """The `ctx.attempt` of an attempt in one of `lives`. It leaves out the earlier unstarted leases."""
+        return attempt - sum(lease.is_unstarted for lease in self.leases if lease.granted.attempt < attempt)
+
+    def with_logged_attempts(self, lines: Iterable[Line]) -> list[Line]:
+        """The handlers' lines about one of `lives`, with the log's attempt in place of `ctx.attempt`."""
+        attempts = {lease.granted.sequence: lease.granted.attempt for lease in self.leases}
+        return [line | {"attempt": attempts.get(line.get("lease", -1), line["attempt"])} for line in lines]
 
     def _check_lease(self, event: JobEvent, state: JobState | None, lateness: float) -> Iterator[str]:
         lease = self.leases[-1] if self.leases else None
@@ -198,13 +212,27 @@ def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] =
     for name, step in recorded.items():
         is_note = FAILURE_NAME.fullmatch(name) or name == RACE or is_on_cancel(step) or begins_undos(step)
         has_run = step.kind == "Step" and not is_note
+        returned = history.ctx_attempt(step.attempt)
         if has_run and (
             (name, step.attempt) not in runs
-            or int(plain(step.value, f"step:{name}", step.queue, step.wire_name)) != step.attempt
+            or int(plain(step.value, f"step:{name}", step.queue, step.wire_name)) != returned
         ):
             yield f"{job_id}: the step {name} has a value that attempt {step.attempt} did not return"
     if f"/{Kind.STEPPED}." in job_id and (SIGNAL not in recorded or recorded[SIGNAL].kind != "Signal"):
         yield f"{job_id} has not got its signal"
+
+
+def check_starts(history: History, lines: Iterable[Line], doubted: Collection[int]) -> Iterator[str]:
+    """Find handlers with a wrong `ctx.attempt`, or with a lease that is unstarted and not `doubted`."""
+    starts = {line.get("lease"): line["attempt"] for line in lines}
+    for lease in history.leases:
+        sequence, attempt = lease.granted.sequence, lease.granted.attempt
+        if sequence not in starts:
+            continue
+        if lease.is_unstarted and sequence not in doubted:
+            yield f"{history.job_id}: a handler ran attempt {attempt}, which was released as unstarted"
+        if starts[sequence] != (expected := history.ctx_attempt(attempt)):
+            yield f"{history.job_id}: ctx.attempt was {starts[sequence]} in attempt {attempt}, not {expected}"
 
 
 def check_handlers(history: History, runs: Iterable[Run], undoes_from: float) -> Iterator[str]:
@@ -225,10 +253,8 @@ def check_handlers(history: History, runs: Iterable[Run], undoes_from: float) ->
             ending = None if is_forced or end.sequence > undoes_from else _ENDINGS.get(type(end))
             if ending is not None and ending not in {run.ending for run in of_lease}:
                 yield f"{history.job_id}: attempt {attempt} {end.TYPE}, but no handler {ending}"
-            if (
-                isinstance(end, Succeeded)
-                and plain(end.output, "output", end.queue, end.wire_name) != str(attempt).encode()
-            ):
+            output = str(history.ctx_attempt(attempt)).encode()
+            if isinstance(end, Succeeded) and plain(end.output, "output", end.queue, end.wire_name) != output:
                 yield f"{history.job_id}: the output of attempt {attempt} is {end.output!r}"
     for attempt in by_attempt:
         yield f"{history.job_id}: a handler ran attempt {attempt} without a lease"

@@ -68,12 +68,13 @@ class Mix:
             also killed in the middle of jobs, and while they renew leases.
         delayed: the share of jobs that are due up to five seconds later.
         bursts: the share of batches that come with 60 empty jobs for a queue without limits, beyond the rate.
+            Workers then hold extra jobs.
     """
 
     batch: int = 6
     long: float = 0.3
     delayed: float = 0.0
-    bursts: float = 0.0
+    bursts: float = 0.15
 
 
 class LoadClient:

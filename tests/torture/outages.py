@@ -329,7 +329,7 @@ def run_outages(
             0.0,
             settle_seconds=_SETTLE_SECONDS,
             rate=_JOBS_PER_SECOND,
-            mix=Mix(long=0.05),
+            mix=Mix(long=0.05, bursts=0.0),
             repacks=True,
             hosts=stage.hosts,
         )

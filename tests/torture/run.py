@@ -30,7 +30,6 @@ from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, PIPED, PIPING,
 from tests.torture.journal import Journal
 from tests.torture.load import LoadClient, Mix, call_jobs, operator
 from tests.torture.piping import Pipe
-from tests.torture.prefetched import prefetched_in
 from tests.torture.tables import Tables
 from tests.torture.targets import Kafka, Postgres, Role, running, running_postgres
 
@@ -87,7 +86,6 @@ class Options:
         retention: seconds for which ended jobs are kept.
         repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
         pipes: whether, on Kafka, a source and a sink run too, with `rate` records a second.
-        prefetch: that of the workers.
         up: whether the engines are `tidelog up`. Only the worker with encryption then runs apart from them.
         hosts: by the name of a process, such as `engine-0`, the host on which it runs.
     """
@@ -103,7 +101,6 @@ class Options:
     retention: float = 24 * 3_600.0
     repacks: bool = False
     pipes: bool = False
-    prefetch: int = 0
     up: bool = False
     hosts: Mapping[str, Host] = field(default_factory=dict)
 
@@ -265,9 +262,6 @@ async def run_audited(
             await following
             await _wait_for_postgres(deployment, options.settle_seconds)
             audit.finish(await Tables.read(settings.postgres))
-            if options.prefetch:
-                for queue, jobs in (await prefetched_in(log, settings.topics)).items():
-                    audit.counts.update({"jobs prefetched": jobs, f"jobs prefetched: {queue}": jobs})
     if pipe is not None:
         audit.counts["records from topic to topic"], broken = await asyncio.to_thread(pipe.check)
         audit.problems += broken
@@ -304,7 +298,6 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         **({PIPING: "1"} if pipes else {}),
     }
     limits = ("--concurrency", str(options.slots), "--lease-seconds", "3", "--grace-seconds", "5")
-    limits += ("--prefetch", str(options.prefetch))
     arguments = {
         "engine": ["engine"],
         "projector": ["projector"],
@@ -388,7 +381,7 @@ async def _measure_half_of_capacity(deployment: Deployment, options: Options) ->
     """Half of the jobs per second that can be enqueued, run, projected and observed."""
     audit = deployment.audit
     began, before = time.monotonic(), audit.counts["jobs enqueued"]
-    async with _load(deployment, options, None, Mix(batch=40, long=0.0)):
+    async with _load(deployment, options, None, Mix(batch=40, long=0.0, bursts=0.0)):
         while audit.counts["jobs enqueued"] - before < _MEASURED_JOBS:  # noqa: ASYNC110
             await asyncio.sleep(_LOOK_SECONDS)
     await _settle(deployment, options.settle_seconds)

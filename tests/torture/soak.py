@@ -198,7 +198,7 @@ def main() -> int:
         gap=(0.75 * gap, 1.25 * gap),
         settle_seconds=given.settle_seconds,
         rate=given.rate,
-        mix=Mix(batch=40, long=0.01, delayed=0.05),
+        mix=Mix(batch=40, long=0.01, delayed=0.05, bursts=0.0),
         slots=100,
         retention=retention,
     )

@@ -44,6 +44,7 @@ from tidelog_events.transitions import (
     Leased,
     LeaseExpired,
     Purged,
+    Returned,
     ScheduleRemoved,
     ScheduleTicked,
     Succeeded,
@@ -248,6 +249,43 @@ def test_manipulated_events_are_found(
 )
 def test_handlers_without_leases_are_found(tmp_path: Path, runs: Sequence[Run], problem: str) -> None:
     assert problem in problems(tmp_path, replace(Evidence.of(correct_run()), runs=runs))
+
+
+@pytest.mark.parametrize(
+    ("starts", "output", "problem"),
+    [
+        ({2: 1}, 1, None),
+        ({2: 2}, 1, "ctx.attempt was 2 in attempt 2, not 1"),
+        ({2: 1}, 2, "the output of attempt 2 is"),
+        ({1: 1, 2: 1}, 1, "a handler ran attempt 1, which was released as unstarted"),
+    ],
+)
+def test_an_unstarted_lease_has_no_handler_and_is_not_in_its_attempt(
+    tmp_path: Path, starts: dict[int, int], output: int, problem: str | None
+) -> None:
+    """`starts` has the `ctx.attempt` of each attempt that has run."""
+    script = Script()
+    extra = claim("q", WORKER, command_id="c", prefetch=1, start_within=0.5)
+    printed = [
+        script.do_all(0, [enqueue(LOST), enqueue(ASYNC), extra]),
+        script.do_all(1, [claim("q", WORKER), report(WORKER, success(ASYNC, 2, output=output))]),
+    ]
+    events = [_decode(event) for each in printed for event in each.transitions]
+    assert events[find(events, Returned, ASYNC)].unstarted
+    handlers = Journal(tmp_path / "handlers")
+    for event in events:
+        if isinstance(event, Leased) and event.job_id == ASYNC and event.attempt in starts:
+            line = {"job_id": ASYNC, "attempt": starts[event.attempt], "lease": event.sequence, "pid": 7}
+            handlers.write(**line)
+            handlers.write(**line, ending=Ending.RETURNED)
+    audit = Audit(1, DAY, handlers, Journal(tmp_path / "observers"))
+    audit.sent([ASYNC, LOST])
+    audit.take(events)
+    audit.finish()
+
+    found = [each for each in audit.problems if each.startswith(ASYNC)]
+    assert [problem in each for each in found] == ([] if problem is None else [True])
+    assert audit.counts["extra jobs"] == 1
 
 
 def test_missing_and_additional_events_jobs_and_deliveries_are_found(tmp_path: Path) -> None:
