@@ -140,7 +140,9 @@ class TwinMachine(RuleBasedStateMachine):
         for output in decision.outputs:
             if isinstance(output, OutgoingReply) and isinstance(output.answer, ClaimReply):
                 for grant in output.answer.jobs:
-                    self.log.jobs[grant.job_id].steps.check_grant(grant)
+                    job = self.log.jobs[grant.job_id]
+                    job.steps.check_grant(grant)
+                    assert (bool(grant.extra), grant.unstarted or 0) == (job.extra is not None, job.unstarted)
         self.stored.events += events_of(decision)
         self.log.check_between_decisions()
         self.stored.commit(now=self.now)
@@ -168,7 +170,7 @@ def durable_parts(state: PartitionState) -> object:
         return (
             fields_of(job),
             (job.ordinal, job.enqueue_command_id, job.lease, job.lease_command_id, job.lease_reply_to),
-            (job.parents, job.open_parents, job.journal),
+            (job.parents, job.open_parents, job.journal, job.extra, job.unstarted),
         )
 
     return (
@@ -215,6 +217,8 @@ OUTCOMES: st.SearchStrategy[WireObject] = st.sampled_from(
         {"outcome": "Unroutable", "reason": "r"},
         {"outcome": "Returned", "next_due": "1970-01-01T00:00:09Z", "pause_queue": True},
         {"outcome": "Returned"},
+        {"outcome": "Returned", "unstarted": True},
+        {"outcome": "Success", "waited": 0.25},
         {"outcome": "Returned", "next_due": "1970-01-01T00:00:30Z", "reason": "not now"},
         {"outcome": "Returned", "wait": {"kind": "Snooze"}, "cursor": None},
     ]
@@ -371,6 +375,16 @@ class JobMachine(TwinMachine):
                 self.command(playing.enqueue(job_id))
         self.command(playing.claim(queue, "v", max_jobs=8, reply_to="inbox-v", command_id="c"))
         self.restart()
+
+    @rule(queue=QUEUES, worker=WORKERS, slots=st.integers(1, 2), is_restarted=st.booleans())
+    def claim_extra_jobs(self, queue: str, worker: str, slots: int, is_restarted: bool) -> None:
+        for job_id in [f"{queue}/{number}" for number in range(5)]:
+            if job_id not in self.log.jobs:
+                self.command(playing.enqueue(job_id))
+        fields = {"max_jobs": slots, "prefetch": 3, "start_within": 1, "command_id": f"extra-{self.position}"}
+        self.command(playing.claim(queue, worker, reply_to=f"inbox-{worker}", **fields))
+        if is_restarted:
+            self.restart()
 
     @rule(data=st.data(), outcomes=st.lists(OUTCOMES, min_size=1, max_size=3))
     def report(self, data: st.DataObject, outcomes: list[WireObject]) -> None:

@@ -46,4 +46,6 @@ def release_overdue(decision: Decision) -> None:
 def release_waiting(decision: Decision, queue: Queue, claim: ClaimKey) -> None:
     """Take back the extra jobs of a claim that have no slot. Its worker must be unable to start them."""
     jobs = sorted(map(decision.state.jobs.whole, queue.granted[claim]), key=lambda job: job.lease or 0)
-    release_unstarted(decision, claim[0], jobs[queue.extra_leases[claim].slots :])
+    # A late repeat of the claim may have added jobs, which have slots of their own.
+    waiting = [job for job in jobs[queue.extra_leases[claim].slots :] if job.extra is not None]
+    release_unstarted(decision, claim[0], waiting)
