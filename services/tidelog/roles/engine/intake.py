@@ -10,7 +10,7 @@ from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state.partition import PartitionState
-from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields
+from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, command_record
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch
@@ -190,13 +190,16 @@ class Intake:
 
     def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
+        whole = command_record(record.topic, target, b"", command)
+        if headers := whole.headers:  # without its `follows`, a step could be stored behind a hole
+            record = record._replace(value=whole.value)
         if record.topic != self._commands_topic:
             batch.reject(
                 record,
                 f"a {command.TYPE} for partition {target} was forwarded to partition {self._state.partition}",
             )
-        elif record_size(record.key, record.value) > MAX_RECORD_BYTES:
+        elif record_size(record.key, record.value, headers) > MAX_RECORD_BYTES:
             # Other producers may write larger records than the port accepts.
             batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
         else:
-            batch.forward(record, target)
+            batch.forward(record, target, headers)
