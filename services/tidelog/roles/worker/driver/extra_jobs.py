@@ -123,6 +123,7 @@ class ExtraJobs:
         self._lease_seconds = lease_seconds
         self._claims: dict[CommandId | None, _Claim] = {}
         self._paused_at = -inf
+        self._released = 0
 
     def __bool__(self) -> bool:
         return bool(self._claims)
@@ -204,7 +205,13 @@ class ExtraJobs:
         for claim_id in list(self._claims):
             self._release(claim_id, now)
 
+    def take_released(self) -> int:
+        """How many jobs were released since the last call."""
+        released, self._released = self._released, 0
+        return released
+
     def _release(self, claim_id: CommandId | None, now: float) -> None:
         for grant in self._claims.pop(claim_id).waiting:
             self._reports.add(unstarted(grant), give_up_at=now + self._lease_seconds)
             self._sizing.forget(grant.queue)
+            self._released += 1
