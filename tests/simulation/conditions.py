@@ -48,6 +48,8 @@ class Fault(StrEnum):
     """All engines are killed, and none starts for some seconds."""
     FLOOD = "flood"
     """A plain producer writes so many commands that the engines need some seconds to read them."""
+    COMMANDS_EXPIRE = "commands expire"
+    """All engines are frozen for some seconds. Soon after that begins, retention empties `commands`."""
     IDLE = "idle"
     """Nothing is sent for some minutes, while all processes run."""
     QUIET = "quiet"

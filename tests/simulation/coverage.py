@@ -46,8 +46,8 @@ class Coverage:
             suspended=result.suspended / _DAY,
             takeovers=result.takeovers,
             from_copies=result.from_copies,
-            prefetched=result.prefetched,
             cpu=result.cpu_seconds,
+            **result.went_ahead,
         )
 
     @property
@@ -66,7 +66,8 @@ class Coverage:
         paragraphs.append(
             f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']},"
             f" of which {totals['from_copies']} began with a standby's copy."
-            f" Jobs prefetched: {totals['prefetched']}."
+            f" {totals['records']} records of steps and {totals['enqueues']} enqueues went ahead, and there"
+            f" were {totals['extra_jobs']} extra jobs."
             f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
             f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."
         )

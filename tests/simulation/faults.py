@@ -38,12 +38,13 @@ async def inject(installation, injection):
             conditions.occurred.add(fault)
             installation.hosts[host].clock_offset = seconds
         case Fault.REBALANCES:
-            for _ in range(_REBALANCES):
-                installation.loop.call_later(installation.rng.uniform(0, seconds), _rebalance, installation)
+            _rebalance_often(installation, seconds)
         case Fault.ENGINES_AWAY:
             kill_engines(installation, seconds)
         case Fault.FLOOD:
             flood(installation, seconds)
+        case Fault.COMMANDS_EXPIRE:
+            _freeze_engines_and_expire_commands(installation, seconds)
         case Fault.IDLE:
             conditions.occurred.add(fault)
             await asyncio.sleep(seconds)
@@ -100,6 +101,29 @@ def _freeze(installation, host, seconds):
     installation.end_sessions(host, seconds)
 
 
+def _freeze_engines_and_expire_commands(installation, seconds):
+    for engine in list(installation.engines):
+        _freeze(installation, engine, seconds)
+    installation.loop.call_later(installation.rng.uniform(0, 0.1), _expire_commands, installation)
+
+
+def _expire_commands(installation):
+    store = installation.network.store
+    commands = [TopicPartition(TOPICS.commands, number) for number in range(installation.setup.partitions)]
+    if any(store.bounds(each) != store.bounds(each, Isolation.UNCOMMITTED) for each in commands):
+        return  # no transaction stays open for as long as retention takes
+    installation.conditions.occurred.add(Fault.COMMANDS_EXPIRE)
+    installation.ledger.lose_undecided_commands()
+    store.set_retention(TOPICS.commands, 0)
+    clean_log(installation)
+    store.set_retention(TOPICS.commands, WEEK)
+
+
+def _rebalance_often(installation, seconds):
+    for _ in range(_REBALANCES):
+        installation.loop.call_later(installation.rng.uniform(0, seconds), _rebalance, installation)
+
+
 def _rebalance(installation):
     """A member loses its partitions, or a stranger joins its group for a moment and takes some."""
     if not installation.network.members:
@@ -116,7 +140,7 @@ def _rebalance(installation):
 def _suspend(installation, seconds):
     def clean():
         if installation.suspended_seconds > WEEK:
-            installation.ledger.may_be_lost.update(+installation.ledger.unanswered)
+            installation.ledger.lose_undecided_commands()
         clean_log(installation)
 
     installation.conditions.occurred.add(Fault.QUIET)

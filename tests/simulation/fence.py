@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
-
-from tests.simulation.conditions import Fault
 from tests.simulation.ledger import Invariant
 
 from tidelog.roles.worker.driver.leases import Phase
@@ -15,7 +12,8 @@ class Fence:
     """Compares each committed event with what the living workers believe, by their own clocks.
 
     A worker's clock may be wrong by any amount. But if a partition's time leaps ahead, at a jump of an
-    engine's clock or a takeover, the leases that were last renewed before may end early.
+    engine's clock or a takeover, the leases that were last renewed before may end early. So may those
+    whose heartbeats retention has deleted.
     """
 
     def __init__(self, plan, installation, drivers):
@@ -23,17 +21,13 @@ class Fence:
         self._drivers = drivers
         self._has_wrong_clocks = plan.engine_clock_errors != {0}
         self._clocks = None
-        self._leapt_at = -inf
 
     def note_takeover(self):
         if self._has_wrong_clocks:
-            self._leapt_at = self._installation.scheduler.now
+            self._installation.ledger.doubt_leases()
 
     def check(self, events):
         installation = self._installation
-        self._note_clocks()
-        if Fault.MISROUTED_COMMANDS in installation.conditions.occurred:
-            return  # a heartbeat in another partition is not among those that the engine waits for
         for event in events:
             if isinstance(event, Leased | LeaseExpired):
                 for host in self._believers(event):
@@ -41,7 +35,8 @@ class Fence:
                         Invariant.FENCE, f"{host} still counts on {event.job_id}, which is {event.TYPE}"
                     )
 
-    def _note_clocks(self):
+    def note_clocks(self):
+        """Call this before the ledger takes the records of a commit."""
         hosts = self._installation.hosts
         clocks = [host.clock_offset for name, host in hosts.items() if name.startswith("engine")]
         if clocks != self._clocks:
@@ -58,7 +53,7 @@ class Fence:
             if lease.key.job_id == event.job_id
             and _is_contradicted(lease, event)
             and lease.valid_until > installation.scheduler.now
-            and lease.answered_until - installation.setup.lease > self._leapt_at
+            and lease.answered_until - installation.setup.lease > installation.ledger.doubted_at
         ]
 
 

@@ -16,13 +16,15 @@ import msgspec
 import orjson
 from tests.core.log_checker import LogChecker, fields_of
 from tests.core.repair_checker import RepairChecker
+from tests.simulation.ahead import RecordsAhead
 from tests.simulation.calls import CallMessages
+from tests.simulation.extra_jobs import ExtraJobChecks
+from tests.simulation.machine import EPOCH
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_programmed
 from tests.simulation.sagas import features_of
 from tests.simulation.waits import Waits
 from tests.torture.audit import Audit
-from tests.torture.prefetched import PrefetchCount
 
 from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
 from tidelog.observer.dead_letters import DeadLetter
@@ -37,6 +39,7 @@ from tidelog_events.transitions import (
     Leased,
     Purged,
     Requeued,
+    Returned,
     Revived,
     StepRecorded,
     Succeeded,
@@ -64,6 +67,10 @@ class Invariant(StrEnum):
     """A caller gets the end of each child. A child is cancelled if, and only if, its caller gives it up."""
     REPLAY = "replay"
     """A strict handler runs no recorded step again, and gets the results of its first run in their order."""
+    AHEAD = "ahead"
+    """A result that a handler got from the log alone is recorded under its lease, and before later ones."""
+    EXTRA_JOBS = "extra jobs"
+    """No extra job starts after a pause or a new limit, and none is charged for a crash while it waits."""
     WAITS = "waits"
     """No sleep, timeout of a signal or pause between the tries of a step ends early."""
     PROJECTION = "projection"
@@ -81,9 +88,14 @@ class Invariant(StrEnum):
 
 
 class _Journal(list):
-    """A `Journal` in memory."""
+    """A `Journal` in memory. `on_write` gets each line at once."""
+
+    def __init__(self, on_write=lambda _: None):
+        super().__init__()
+        self._on_write = on_write
 
     def write(self, **line):
+        self._on_write(line)
         self.append(line)
 
     def read(self):
@@ -142,20 +154,28 @@ class Ledger:
         occurred: the types of events, changes of state, commands and steps that it has.
         unanswered: for each command id, how many of its copies in the log have no reply yet.
         may_be_lost: the commands that retention may have deleted before an engine read them.
+        doubted_at: when retention last did that, or the time of a partition last leapt ahead. The log's word
+            does not hold for the leases of earlier claims.
+        enqueued_ahead: by command id, the jobs whose enqueues have returned before their replies.
         revived: the jobs that were revived.
         restarted: those, and the jobs that were requeued, or enqueued again after their purge or refusal.
         abandoned: the numbers of the actions that a client did not finish, because it was killed.
     """
 
-    def __init__(self, topics, partitions, retention, skew, *, lag, has_late_timers, links_end, true_time):
+    def __init__(self, topics, partitions, retention, skew, *, lag, has_late_timers, links_end, now):
         self.violations = []
         self.digest = sha256()
         self.occurred = {"events": set(), "changes of state": set(), "commands": set(), "steps": set()}
         self.unanswered = Counter()
         self.may_be_lost, self.revived, self.restarted, self.abandoned = set(), set(), set(), set()
-        self.prefetched = PrefetchCount()
+        self.doubted_at = -inf
+        self.enqueued_ahead = {}
+        self.ahead = RecordsAhead(partial(self.report, Invariant.AHEAD), self.is_doubted)
+        self.extra_jobs = ExtraJobChecks(partial(self.report, Invariant.EXTRA_JOBS), self.is_doubted)
+        self._now = now
+        self._claimed_at, self._leases = {}, {}
         self.call_order, self.cursors = CallOrder(), Cursors()
-        self.handlers, self._observers = _Journal(), _Journal()
+        self.handlers, self._observers = _Journal(self.extra_jobs.handler_wrote), _Journal()
         self.audit = Audit(
             partitions,
             retention.succeeded,
@@ -181,10 +201,10 @@ class Ledger:
             for n in range(partitions)
         ]
         self.calls = CallMessages(self.folds, links_end)
-        self.replays = Replays(partial(self.report, Invariant.REPLAY))
+        self.replays = Replays(partial(self.report, Invariant.REPLAY), self.ahead)
         self.occurred["strict handlers"] = self.replays.occurred
         self.occurred["sagas"], self.occurred["size"] = set(), set()
-        self.waits = Waits(true_time, skew, partial(self.report, Invariant.WAITS))
+        self.waits = Waits(lambda: EPOCH + now(), skew, partial(self.report, Invariant.WAITS))
         self._is_audited = False
         self._records_after = {}
         self._letters, self._observed = set(), set()
@@ -195,7 +215,7 @@ class Ledger:
             topics.state: self._take_entry,
             topics.observer_dead_letters: self._take_letter,
             topics.links: lambda _: None,
-            topics.rejects: lambda record: self.report(Invariant.REPLIES, f"rejected: {record.headers}"),
+            topics.rejects: self._take_reject,
         }
 
     @property
@@ -228,6 +248,18 @@ class Ledger:
             self._takers[record.topic](record)
         self.report(Invariant.CALLS, *self.calls.check_delivered())
 
+    def doubt_leases(self):
+        self.doubted_at = self._now()
+
+    def is_doubted(self, job_id, lease):
+        return self._leases[job_id, lease] <= self.doubted_at
+
+    def lose_undecided_commands(self):
+        """Retention deletes all records of `commands`."""
+        self.doubt_leases()
+        self.may_be_lost.update(+self.unanswered)
+        self.audit.may_be_lost(job for key, job in self.enqueued_ahead.items() if key in self.may_be_lost)
+
     def note_backlog(self, partition):
         """An engine has taken the partition over, and has not decided anything yet."""
         undecided = (+self.unanswered).keys() - self.may_be_lost
@@ -257,7 +289,10 @@ class Ledger:
     def _take_commands(self, record):
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
-            self.prefetched.take(command)
+            self.ahead.sent(command)
+            self.extra_jobs.sent(command)
+            if command["type"] == "claim":
+                self._claimed_at.setdefault(command["command_id"], self._now())
             self.folds[record.partition].backlog.sent(command)
             if command["type"] == "poll_steps":
                 self.replays.occurred.add("lingering")
@@ -280,7 +315,6 @@ class Ledger:
     def _take_event(self, record):
         event, fold = decode_transition(record.value), self.folds[record.partition]
         self.occurred["events"].add(event.TYPE)
-        self.prefetched.take(orjson.loads(record.value))
         if isinstance(event, JobTransition):
             job = fold.checker.jobs.get(event.job_id)
             self.occurred["changes of state"].add(f"{job and job.record.state} to {event.state}")
@@ -290,6 +324,9 @@ class Ledger:
             self.audit.acknowledged(event.follow_ups)
         elif isinstance(event, Leased):
             self.waits.granted(event)
+            self._leases[event.job_id, event.sequence] = self._claimed_at[event.cause_command_id]
+        elif isinstance(event, Returned) and self.is_doubted(event.job_id, job.lease):
+            self.audit.doubted.setdefault(event.job_id, set()).add(job.lease)
         elif isinstance(event, Revived):
             self.revived.add(event.job_id)
         if isinstance(event, Revived | Requeued) or (
@@ -302,6 +339,7 @@ class Ledger:
         except (AssertionError, KeyError) as error:
             self.report_assertion(Invariant.CONTRACT, record.value.decode(), error)
         else:
+            self.extra_jobs.check(event)
             if isinstance(event, JobEvent):
                 self._check_job_event(event, fold)
 
@@ -316,6 +354,7 @@ class Ledger:
             *fold.backlog.check(event),
         )
         self.report(Invariant.CALLS, *self.calls.check(event, job))
+        self.ahead.check(event, job)
         if is_programmed(event):
             self.replays.check(event, job)
             self.occurred["sagas"].update(features_of(event, job))
@@ -332,6 +371,14 @@ class Ledger:
             for job_id, sequence in fold.unwritten.items():
                 if sequence not in replayed:
                     self.report(Invariant.TAKEOVER, f"a takeover would now miss event {sequence} of {job_id}")
+
+    def _take_reject(self, record):
+        headers = dict(record.headers)
+        command, reason = orjson.loads(record.value), headers["reason"].decode()
+        if not self.ahead.may_be_refused(
+            command, reason, is_forwarded=headers.get("topic", b"").endswith(b".links")
+        ):
+            self.report(Invariant.REPLIES, f"rejected: {record.headers}")
 
     def _take_letter(self, record):
         """A dead letter resolves its event, as a delivery does."""

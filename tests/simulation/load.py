@@ -481,7 +481,7 @@ async def long_line(actor):
 
 
 async def backlog(actor):
-    """Short jobs, which workers prefetch. Some are slow, have any features, or are cancelled."""
+    """Short jobs, of which workers hold some ahead. Some are slow, have any features, or are cancelled."""
     rng = actor.rng
     jobs = [
         actor.mixed()
@@ -493,6 +493,75 @@ async def backlog(actor):
     await actor.enqueue(*jobs)
     await asyncio.sleep(rng.random() / 4)
     await insist(actor.client.cancel, cancelled.job_id)
+
+
+async def short_backlogs(actor):
+    """Backlogs in several queues. Once a worker holds extra jobs, an operator may pause or limit a queue."""
+    client, rng, ledger = actor.client, actor.rng, actor.ledger
+    queues = rng.sample(actor.queues, min(len(actor.queues), 3))
+    jobs = [
+        actor.job(Kind.ASYNC, "work", queue=rng.choice(queues), seconds=seconds)
+        for seconds in rng.choices([0, 0.002, 0.01, 0.3], [30, 15, 5, 1], k=rng.randint(30, 60))
+    ]
+    setting = rng.choice(
+        [None, None, client.set_concurrency_limit, client.set_key_limit, client.set_rate_limit, "pause"]
+    )
+
+    async def hold_up():
+        extra = await _first(lambda: (job.record for job in ledger.jobs if job.extra))
+        if extra is not None and setting == "pause":
+            await insist(client.pause_queue, extra.queue, duration=1)
+        elif extra is not None and setting is not None:
+            await insist(setting, extra.queue, 2)
+            await insist(setting, extra.queue, None)
+
+    await asyncio.gather(actor.enqueue(*jobs), hold_up())
+
+
+async def chain(actor):
+    """Fast steps in a row. Signals, and perhaps a cancel, arrive while their records go ahead."""
+    client, rng = actor.client, actor.rng
+    programs = Programs(actor, actor.key(Kind.STEERED))
+    payload = {"program": programs.chain(), "catches": True, "sleeps": rng.random() < 0.7}
+    is_cancelled = rng.random() < 0.2
+    key = actor.key(Kind.STEERED if is_cancelled else Kind.ASYNC)
+    await actor.enqueue(job := NewJob(strict.wire_name, payload, queue=actor.queue, key=key))
+    await _first(lambda: filter(actor.ledger.audit.has_started, [job.job_id]))
+    calls = [partial(client.signal_job, job.job_id, name, f"signal for {name}") for name in programs.signals]
+    calls.append(partial(client.signal_job, job.job_id, "never awaited", 1))
+    if is_cancelled:
+        calls.append(partial(client.cancel, job.job_id))
+    for call in rng.sample(calls, len(calls)):
+        await asyncio.sleep(rng.uniform(0, 0.04))
+        await insist(call)
+
+
+async def _first(find):
+    """The first item that a function yields within a second. None if there is none."""
+    for _ in range(100):
+        if (item := next(find(), None)) is not None:
+            return item
+        await asyncio.sleep(0.01)
+    return None
+
+
+async def plain_enqueues(actor):
+    """One after the other, without keys. Most return before their replies."""
+    rng, ledger = actor.rng, actor.ledger
+    payload = {"script": "work", "seconds": 0, "other_queue": ""}
+    options = rng.choice([{}, {"order_key": actor.key("line")}])
+    jobs = [
+        NewJob(scripted.wire_name, payload, queue=actor.queue, **options) for _ in range(rng.randint(4, 10))
+    ]
+    ledger.audit.sent(job.job_id for job in jobs)
+    ledger.call_order.called(jobs)
+    for job in jobs:
+        await insist(actor.client.enqueue, job)
+        if ledger.unanswered[job.command_id] > 0:
+            ledger.enqueued_ahead[job.command_id] = job.job_id
+        if job.command_id not in ledger.may_be_lost:
+            ledger.audit.acknowledged([job.job_id])
+        await asyncio.sleep(rng.choice([0, 0, 0.03]))
 
 
 async def killer(actor):
@@ -623,6 +692,7 @@ ACTIONS = {
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
+        *(short_backlogs, chain, plain_enqueues),
         *RARE_ACTIONS,
     )
 }

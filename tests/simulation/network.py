@@ -195,14 +195,17 @@ class _Producer(_Client, Producer):
             if is_durable:
                 raise OutcomeUnknown("The log did not confirm.")
             return
+        is_astray = False
         if strikes(Fault.MISROUTED_COMMANDS):
+            is_astray = any(record.partition for record in records)
             records = [record._replace(partition=0) for record in records]
         append = partial(network.append, records)
         delay = network.lateness() if strikes(Fault.DELAYED_COMMANDS) else 0.0
         await self.connection.request(append, timeout=timeout, unconfirmed=OutcomeUnknown, delay=delay)
         if strikes(Fault.REPEATED_COMMANDS):
             network.loop.call_later(network.lateness(), append)
-        if strikes(Fault.UNCONFIRMED_APPENDS):
+        # A worker counts on a confirmed command being in the partition that it has named, as in any real log.
+        if strikes(Fault.UNCONFIRMED_APPENDS) or (is_astray and self.connection.host.startswith("worker")):
             await asyncio.sleep(network.conditions.rng.random() * min(timeout, 1))
             raise OutcomeUnknown("The log did not confirm.")
 

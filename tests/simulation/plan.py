@@ -16,6 +16,7 @@ _OF_CLOCKS = (Fault.CLOCK_JUMP, Fault.CLOCK_SKEW)
 _OF_ENGINES = {Fault.STORE_LOST, Fault.STORE_OLD, Fault.STORE_DAMAGED, Fault.QUIET}
 _OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, *_OF_CLOCKS, *_OF_ENGINES}
 _DELAYS_OF_ENGINES = (Fault.ENGINES_AWAY, Fault.FLOOD)
+_ACTIONS_AHEAD = {"chain": 3, "short_backlogs": 2, "plain_enqueues": 1}
 _AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
@@ -30,6 +31,13 @@ _STRICT_FAULTS = [
 _TROUBLES_OF_LEASES = [
     *(Fault.CRASH, Fault.ZOMBIE, Fault.REFUSED_APPENDS, Fault.LOG_SILENT),
     *(Fault.LOST_COMMANDS, Fault.DELAYED_COMMANDS, Fault.LOST_REPLIES),
+]
+_TROUBLES_AHEAD = [
+    *[("worker-0", fault) for fault in (Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, Fault.UNCONFIRMED_APPENDS)],
+    *[("engine-0", fault) for fault in (Fault.CRASH, Fault.ZOMBIE, Fault.UNKNOWN_OUTCOME)],
+    *[(None, fault) for fault in (Fault.LOST_COMMANDS, Fault.DELAYED_COMMANDS, Fault.REPEATED_COMMANDS)],
+    *[(None, fault) for fault in (Fault.LOST_REPLIES, Fault.MISROUTED_COMMANDS, *_DELAYS_OF_ENGINES)],
+    *[(None, Fault.COMMANDS_EXPIRE)] * 3,
 ]
 _BAD_CONNECTIONS = [
     *[("client-0", Fault.UNCONFIRMED_APPENDS)] * 2,
@@ -82,7 +90,6 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     min_stale: int = 64
     observer_cycle: int = 16
     linger: int = 100
-    prefetch: int = 0
     decision_bytes: int = 32 * 1024 * 1024
     dirty_bytes: int = 128 * 1024 * 1024
 
@@ -110,6 +117,10 @@ class Injection(msgspec.Struct, tag="fault", array_like=True, forbid_unknown_fie
     seconds: float
     steps: int
 
+    @property
+    def only_kills_workers(self):
+        return self.fault is Fault.CRASH_AFTER_STEP or (self.fault is Fault.CRASH and "worker" in self.host)
+
 
 class Plan(msgspec.Struct, forbid_unknown_fields=True):
     """A run. Its seed decides all that the steps leave open: latencies, interleavings and ids."""
@@ -134,15 +145,16 @@ def plan_of(seed, size=1):
 
     `size` multiplies its time and its steps. One plan in 200 is five times as large anyway. One in 16 is
     dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
-    in four gets a backlog for workers that prefetch. In one of four, most hosts have wrong clocks. One in 32
+    in four gets a backlog of mostly short jobs. In one of four, most hosts have wrong clocks. One in 32
     has nothing but a job that kills its worker, and that job's neighbours. Half of the others get sagas.
     One in eight has many queues, and half of those have no fault. In one of six, long jobs meet engines that
-    are away or far behind.
+    are away or far behind. One in three ends with work that waits only for the log, and one in 12 has
+    nothing but backlogs and crashes of workers.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    special = (*_STRICT_ACTIONS, "backlog", "killer", "saga", "long_jobs")
+    special = (*_STRICT_ACTIONS, *_ACTIONS_AHEAD, "backlog", "killer", "saga", "long_jobs")
     names = [name for name, action in ACTIONS.items() if name not in special and action not in RARE_ACTIONS]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
@@ -154,7 +166,7 @@ def plan_of(seed, size=1):
         Action(rng.choice(times), name, number)
         for number, name in enumerate(rng.choices(names, weights, k=actions * size))
     ]
-    kinds = [fault for fault in Fault if fault not in _DELAYS_OF_ENGINES]
+    kinds = [fault for fault in Fault if fault not in (*_DELAYS_OF_ENGINES, Fault.COMMANDS_EXPIRE)]
     faults = rng.choices(kinds, [_WEIGHTS.get(fault, 1) for fault in kinds], k=rng.randint(1, 5))
     for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
         at = max(rng.choice(times) - rng.choice([0.0, 0.01, rng.random()]), 0.0)
@@ -165,7 +177,7 @@ def plan_of(seed, size=1):
     for number in range(rng.choice([0, 1, 2, 2, 3, 3]) * size):
         steps += _strict_job(rng, rng.choice(times), actions * size + 1 + number)
     if rng.random() < 0.25:
-        setup.prefetch, at = rng.choice([3, 100]), rng.choice(times)
+        at = rng.choice(times)
         host, fault = rng.choice([each for each in _STRICT_FAULTS if each[1] is not Fault.CRASH_AFTER_STEP])
         steps.append(Action(at, "backlog", (actions + 3) * size + 1))
         steps.append(Injection(round(at + rng.random() / 2, 2), fault, host, 2.0, rng.randint(1, 80)))
@@ -186,6 +198,12 @@ def plan_of(seed, size=1):
     if rng.random() < 1 / 6:
         setup.lease = 8.0
         steps += _late_engines(rng, rng.choice(times), (actions + 5) * size + 3)
+    if rng.random() < 1 / 3 and all(getattr(step, "name", None) != "killer" for step in steps):
+        setup.linger = 100  # a job that is short of room lets no record go ahead
+        steps += _work_ahead(rng, seconds + 4, (actions + 5) * size + 4)
+    if rng.random() < 1 / 12:
+        setup.decision_bytes = Setup().decision_bytes
+        steps = list(_crashes_in_backlogs(rng, setup))
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -262,6 +280,27 @@ def _strict_job(rng, at, number, actions=_STRICT_ACTIONS):
         host, fault = rng.choice(_STRICT_FAULTS)
         begin = at if host is None else round(at + 2 * rng.random() ** 3, 2)
         yield Injection(begin, fault, host, rng.choice([1.0, 2.0, 13.0]), rng.randint(1, 80))
+
+
+def _work_ahead(rng, seconds, first):
+    """Each action takes only some tenths of a second, so its fault begins within that time."""
+    for number in range(first, first + rng.randint(1, 3)):
+        at = round(rng.uniform(1, seconds), 2)
+        [name] = rng.choices(list(_ACTIONS_AHEAD), list(_ACTIONS_AHEAD.values()))
+        yield Action(at, name, number)
+        if rng.random() < 0.75:
+            host, fault = rng.choice(_TROUBLES_AHEAD)
+            begin = round(at + rng.uniform(0.02, 0.2), 2)
+            yield Injection(begin, fault, host, rng.choice([0.2, 2.0, 13.0]), rng.randint(1, 80))
+
+
+def _crashes_in_backlogs(rng, setup):
+    """Without any other fault, only a crash lets a lease expire."""
+    for number in range(rng.randint(1, 2)):
+        at = 2.0 + 3 * number
+        yield Action(at, "short_backlogs", number)
+        host = f"worker-{rng.randrange(setup.workers)}"
+        yield Injection(round(at + rng.uniform(0.02, 0.1), 2), Fault.CRASH, host, 1.0, rng.randint(1, 300))
 
 
 def _late_engines(rng, at, number):

@@ -6,7 +6,7 @@ A program is a tree. Each node is a method of `_Interpreter`, a unique name, and
 from __future__ import annotations
 
 import asyncio
-from itertools import count
+from itertools import count, islice
 from random import Random
 
 from tests.simulation.jobs import NEVER, RETRY, TIMEOUT_SECONDS, app, handler_of, hang_if_due
@@ -62,6 +62,20 @@ class Programs:
             nodes.append(("call", f"wide-{number}", payload, options))
         return "gather", "wide", [*nodes, self.draw(0, _LEAVES)], choose([None, None, 4])
 
+    def chain(self):
+        """Runs of fast steps and undos, each with a wait, a call or a fork behind it."""
+        rng, nodes = self._rng, []
+        for _ in range(rng.randint(1, 2)):
+            for number in islice(self._numbers, rng.randint(3, 10)):
+                if rng.random() < 0.2:
+                    nodes.append(("on_cancel", f"work-{number}", self._actor.queue, 0, False))
+                else:
+                    nodes.append(("step", f"step-{number}", rng.choice([0, 0, 0.01, 0.03]), 0, 1))
+            nodes.append(last := self.draw(1, {"wait": 2, "race": 2, "gather": 3, "call": 1, "step": 2}))
+            if last[0] in _FORKS:  # its signal may have come during the run
+                last[2].append(self.draw(0, {"wait": 1}))
+        return "in_turn", "chain", nodes
+
     def _child(self, depth):
         payload, options = self._actor.calls(self._tree, is_steered=False, depth=1)["children"]["x"]
         if depth and self._rng.random() < 0.5:
@@ -115,12 +129,15 @@ async def undo(ctx: JobContext, saga: str, name: str, seconds: float, gambles: b
 
 
 @app.job(WIRE_NAME, retry=RETRY, timeout=TIMEOUT_SECONDS)
-async def strict(ctx: StrictContext, program: list, catches: bool, gambles: bool = False) -> int:
+async def strict(
+    ctx: StrictContext, program: list, catches: bool, gambles: bool = False, sleeps: bool = True
+) -> int:
     """Run a program. Unless the handler `catches` them, failed steps and calls dead-letter the job."""
     with recorded(ctx.state.ledger.handlers, ctx):
         interpreter = _Interpreter(ctx, catches)
         await interpreter.run(program)
-        await interpreter.run(("sleep", "last", 0.1))  # so the program is replayed even without a fault
+        if sleeps:  # so the program is replayed even without a fault
+            await interpreter.run(("sleep", "last", 0.1))
         if gambles and ctx.lease % 2:
             raise RuntimeError("so that it can be requeued with its steps")
         return ctx.attempt

@@ -1,7 +1,8 @@
 """Compares what strict handlers do and get with the log, and with their other attempts.
 
 The *path* of a job lists the results that its handler got, in their order. The first attempt to get a result
-extends the path, and every other attempt must repeat it, even one that has lost its lease.
+extends the path, and every other attempt must repeat it, even one that has lost its lease. Each result comes
+with the sequences of its records. It has none while its record has only gone ahead, which `ahead.py` checks.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ class Replays:
         occurred: which of `FEATURES` the run had.
     """
 
-    def __init__(self, report):
-        self.report = report
+    def __init__(self, report, ahead):
+        self.report, self.ahead = report, ahead
         self.attempts, self.occurred = {}, set()
         self._paths, self._races = {}, {}
 
@@ -68,6 +69,8 @@ class Replays:
             self._paths[job.key] = list(takewhile(lambda result: result[-1] <= valid, path))
         elif isinstance(event, StepRecorded) and event.state == "Leased":
             self.attempts[event.job_id, job.lease].recorded(event)
+        elif event.state != "Leased" and self.ahead.has_lost(event.job_id, job.lease):
+            self._paths[job.key] = list(takewhile(lambda result: result[-1], path))
 
 
 class AttemptChecks:
@@ -81,6 +84,7 @@ class AttemptChecks:
         )
         self._tries = Counter({name: int(number) for number, name in failures})
         self._returned = {}
+        self._sequences_ahead = {}
         self._results = 0
 
     def expect(self, holds, problem):
@@ -102,6 +106,7 @@ class AttemptChecks:
 
     def recorded(self, step):
         self._records[step.name] = step
+        self._sequences_ahead.pop(step.name, set()).add(step.sequence)
         if is_race(step):
             self._replays.occurred.add("race")
         elif step.kind == "Step" and not (step.name.startswith("failed#") or is_on_cancel(step)):
@@ -114,21 +119,27 @@ class AttemptChecks:
     def got(self, name, result, gathered=()):
         """The handler has got a value, a race's winner, or None from a sleep, a timeout or `on_cancel`."""
         step = self._records.get(name)
-        self._follow(name, result, step if step and _result_in(step) == result else None, gathered)
+        if step is None and self._replays.ahead.got(self._leased, name, result):
+            self._follow(name, result, self._sequences_ahead.setdefault(name, set()))
+        else:
+            self._follow_record(name, result, step if step and _result_in(step) == result else None, gathered)
 
     def got_failure(self, error, gathered=()):
         """The handler has got the failure of a step or a call."""
         number = f"{error.attempts}:" if isinstance(error, StepFailed) else ""
         failures = (s for name, s in reversed(self._records.items()) if name.startswith(f"failed#{number}"))
         failure = next((s for s in failures if s.name.endswith(f":{error.name}")), None)
-        self._follow(error.name, str(error), failure, gathered)
+        self._follow_record(error.name, str(error), failure, gathered)
 
-    def _follow(self, name, result, step, gathered):
+    def _follow_record(self, name, result, step, gathered):
         """A gather ends only when all of its calls have, so each of its results needs their records too."""
         others = [s for s in self._records.values() if s.name.rpartition(":")[2] in gathered]
         self.expect(step is not None, f"got {result!r} from {name}, which the log does not have")
+        self._follow(name, result, {each and each.sequence for each in (step, *others)})
+
+    def _follow(self, name, result, sequences):
         if self._results == len(self._path):
-            self._path.append((name, result, {each and each.sequence for each in (step, *others)}))
+            self._path.append((name, result, sequences))
         else:
             self._replays.occurred.add("replay")
             first = self._path[self._results][:2]

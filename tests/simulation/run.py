@@ -62,6 +62,7 @@ class Result:
         violation: the first broken invariant, and how it was broken; None if all hold.
         digest: of all records on the log.
         seconds, suspended: the simulated time, and how much of it all processes were suspended.
+        went_ahead: how many records of steps, enqueues and extra jobs did not wait for an engine.
         occurred: the events, changes of state, commands, steps and faults that occurred.
     """
 
@@ -72,7 +73,7 @@ class Result:
     cpu_seconds: float
     takeovers: int
     from_copies: int
-    prefetched: int
+    went_ahead: dict[str, int]
     occurred: dict[str, list[str]]
 
 
@@ -124,6 +125,8 @@ class _Run(logging.Handler):
             "tidelog.roles.engine.replica:_SCANNED_BYTES": setup.max_bytes,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
             "tidelog.handler.durable.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
+            "tidelog.handler.durable.lead:_MAX_RECORDS": min(3 * setup.chunk, 100),
+            "tidelog.roles.worker.driver.driver:_MIN_BATCH": min(setup.concurrency * setup.chunk, 100),
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
             "tidelog.handler.durable.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
             "tidelog.handler.durable.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
@@ -138,6 +141,7 @@ class _Run(logging.Handler):
             replaced(processor, take_over=self._take_over),
             replaced(audit, check_steps=audit_steps),
             self._noting_outcomes(),
+            ledger.extra_jobs.noting_slots(),
             self._slots.noting_drivers(),
             self._reading_log_messages(),
         ):
@@ -158,7 +162,11 @@ class _Run(logging.Handler):
                 "suspended": installation.suspended_seconds,
                 "takeovers": self._takeovers,
                 "from_copies": self._from_copies,
-                "prefetched": ledger.prefetched.by_queue.total(),
+                "went_ahead": {
+                    "records": ledger.ahead.count,
+                    "enqueues": len(ledger.enqueued_ahead),
+                    "extra_jobs": ledger.audit.counts["extra jobs"],
+                },
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
 
@@ -347,6 +355,7 @@ class _Run(logging.Handler):
         if self._trace is not None:
             for topic, partition, key, value, *_ in records:
                 self._note(f"{topic}[{partition}] {(key or b'').decode()} {value and value.decode()}")
+        self._fence.note_clocks()
         self._ledger.take(records)
         if events := [record for record in records if record.topic == TOPICS.transitions]:
             partition = events[0].partition

@@ -16,6 +16,7 @@ from tests.simulation.machine import replaced
 from tidelog.client.client import Client
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.exchange import Request
+from tidelog.client.sending.sender import Sender
 from tidelog.core import changelog
 from tidelog.core.decision import Decision
 from tidelog.core.rules import dependencies, steps
@@ -31,15 +32,18 @@ from tidelog.handler.durable.step_records import StepRecords
 from tidelog.handler.durable.steps import StrictSteps
 from tidelog.handler.durable.tries import StepOperation
 from tidelog.handler.durable.waves import Waves
+from tidelog.log.command_headers import CAN_WAIT
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.copies import CopyKeeper
 from tidelog.roles.engine.lease_time import LeaseTime
+from tidelog.roles.engine.pipeline import Pipeline
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver import extra_jobs
 from tidelog.roles.worker.driver.claims import Claims
 from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.engine_clocks import EngineClocks
@@ -356,3 +360,40 @@ def long_polls_keep_their_slots(*_):
 def suspects_run_together(real, driver, *args, **options):
     real(driver, *args, **options)
     driver._may_crash = False  # noqa: SLF001
+
+
+@_sabotage(Sender, "send", {Invariant.REPLAY})
+async def record_goes_ahead_without_a_durable_append(real, sender, what, records, **options):
+    await real(sender, what, records, **options | {"is_durable": CAN_WAIT not in records[0].headers})
+
+
+@_sabotage(steps, "_has_step", {Invariant.AHEAD})
+def record_is_stored_without_the_one_that_it_follows(*_):
+    return True
+
+
+@_sabotage(StepRecords, "accept_late", {Invariant.REPLAY, Invariant.LIVENESS})
+async def signal_in_a_chain_is_overlooked(*_):
+    pass
+
+
+@_sabotage(extra_jobs.ExtraJobs, "note_end", {Invariant.AUDIT})
+def slot_is_reused_before_the_log_has_the_outcome(real, extra, key, outcome, now):
+    real(extra, key, outcome, now)
+    extra.note_stored([outcome] if outcome else [])
+
+
+@_sabotage(Pipeline, "_append", {Invariant.EXTRA_JOBS})
+async def pause_is_not_held(real, pipeline, records, _not_before):
+    await real(pipeline, records, -inf)
+
+
+@_sabotage(Driver, "take_commands", {Invariant.EXTRA_JOBS})
+def slots_of_extra_jobs_are_claimed_again(real, driver):
+    with replaced(extra_jobs.ExtraJobs, reserved=0):
+        return real(driver)
+
+
+@_sabotage(extra_jobs, "unstarted", {Invariant.EXTRA_JOBS})
+def released_extra_job_counts_as_started(_real, grant):
+    return outcomes.returned(grant)

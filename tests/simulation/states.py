@@ -43,7 +43,8 @@ def _in_engine(job):
     journal = job.journal or Journal()
     return _fields(job) | {
         "ordinal": job.ordinal,
-        "lease": (job.lease, job.lease_command_id),
+        "lease": (job.lease, job.lease_command_id, job.extra),
+        "unstarted": job.unstarted,
         "purge_requested": (job.purge_requested, job.keep_key),
         "members": job.joined,
         "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
@@ -55,7 +56,8 @@ def _in_engine(job):
 def _in_log(job):
     return _fields(job.record) | {
         "ordinal": job.ordinal,
-        "lease": (job.lease, job.claim) if job.record.state is JobState.LEASED else (None, None),
+        "lease": (job.lease, job.claim, job.extra) if job.record.state is JobState.LEASED else (None,) * 3,
+        "unstarted": job.unstarted,
         "purge_requested": (job.purge_requested, job.keep_key),
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],

@@ -48,7 +48,8 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     if seeds != SEEDS:
         return  # only all seeds together have this coverage
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
-    assert sum(result.prefetched for result in results.values()) >= 20
+    for kind, least in {"records": 100, "enqueues": 10, "extra_jobs": 100}.items():
+        assert sum(result.went_ahead[kind] for result in results.values()) >= least, kind
     assert sum(result.from_copies for result in results.values()) >= 20
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
@@ -82,11 +83,21 @@ def test_cascades_are_cut_and_continue_after_a_takeover(call):
     assert occurred == set(SIZE_FEATURES)
 
 
-@pytest.mark.parametrize("prefetch", [0, 100])
-def test_a_job_that_kills_its_worker_fails_alone(call, prefetch):
+def test_a_job_that_kills_its_worker_fails_alone(call):
     for seed in range(3):
-        plan = Plan(seed, Setup(lease=8.0, prefetch=prefetch), [Action(0.5, "killer", 0)])
+        plan = Plan(seed, Setup(lease=8.0), [Action(0.5, "killer", 0)])
         assert call(simulate, plan).violation is None, command_for(plan)
+
+
+@pytest.mark.parametrize("fault", [Fault.COMMANDS_EXPIRE, Fault.ENGINES_AWAY, Fault.LOST_COMMANDS])
+def test_work_that_waits_only_for_the_log_bears_a_fault(call, fault):
+    names = ["chain", "chain", "plain_enqueues", "short_backlogs"]
+    actions = [Action(2.0, name, number) for number, name in enumerate(names)]
+    plan = Plan(0, Setup(partitions=2, queues=2), [*actions, Injection(2.06, fault, None, 2.0, 0)])
+    result = call(simulate, plan)
+    assert result.violation is None, command_for(plan)
+    assert fault in result.occurred["faults"]
+    assert all(result.went_ahead.values()), result.went_ahead
 
 
 @pytest.mark.parametrize("name", SABOTAGES)
