@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from msgspec.structs import replace
+from msgspec.structs import fields, replace
 
 from tidelog.log.port import NewRecord
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import Claim, Command, Outcome, Report, ReturnedOutcome, StepCommand
-from tidelog_events.instants import Micros
+from tidelog_events.commands import Claim, Command, Outcome, OutcomeRow, Report, ReturnedOutcome, StepCommand
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import read_object
 from tidelog_events.wire import encode
@@ -27,6 +26,8 @@ CAN_WAIT: Final = ("can-wait", b"1")
 UNAWAITED: Final = ("unawaited", b"1")
 """The caller has not waited for the reply, so a refused command of this record also goes to `rejects`."""
 _NEW_FIELDS: Final = "new-fields"
+_DEFAULTS: Final = {field.name: field.default for cls in (Claim, OutcomeRow) for field in fields(cls)}
+"""The encoder leaves out a duration only if it is the default object itself. An equal one is written."""
 
 
 def command_record(
@@ -39,7 +40,7 @@ def command_record(
         command = replace(command, follows=None)
     elif type(command) is Claim and command.prefetch:  # the older engine would ignore the worker's promise
         new = {"prefetch": command.prefetch, "start_within": command.start_within}
-        command = replace(command, prefetch=0, start_within=Micros(0))
+        command = replace(command, prefetch=0, start_within=_DEFAULTS["start_within"])
     elif type(command) is Report and any(rows := list(map(_new_fields_of, command.outcomes))):
         new = {"outcomes": rows}
         command = replace(command, outcomes=list(map(_without_new_fields, command.outcomes)))
@@ -57,8 +58,8 @@ def _new_fields_of(row: Outcome) -> dict[str, object]:
 
 def _without_new_fields(row: Outcome) -> Outcome:
     if type(row) is ReturnedOutcome:
-        return replace(row, waited=Micros(0), unstarted=False)
-    return replace(row, waited=Micros(0))
+        return replace(row, waited=_DEFAULTS["waited"], unstarted=False)
+    return replace(row, waited=_DEFAULTS["waited"])
 
 
 def add_new_fields(given: dict[str, Json], headers: Iterable[tuple[str, bytes | None]]) -> None:

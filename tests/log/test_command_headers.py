@@ -1,0 +1,46 @@
+"""The fields that the last release's engine lacks travel in a header, and arrive unchanged."""
+
+from __future__ import annotations
+
+import orjson
+import pytest
+from tests.core.playing import claim, lease, report, success
+
+from tidelog.log.command_headers import CAN_WAIT, add_new_fields, command_record
+from tidelog.log.port import NewRecord, join_commands
+from tidelog_events.codec import encode_command, values_in
+from tidelog_events.parsing import parse_command, read_object
+
+FENCE = {"job_id": "q/a", "worker_id": "w", "attempt": 1}
+UNSTARTED = lease("q/c", outcome="Returned", unstarted=True)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({"type": "record_step", **FENCE, "name": "b", "value": 1}, {"follows": "a"}),
+        ({"type": "poll_steps", **FENCE}, {"follows": "a"}),
+        (claim("q", "w"), {"prefetch": 5, "start_within": 0.5}),
+        (
+            report("w", success("q/a"), success("q/b"), lease("q/c", outcome="Returned")),
+            {"outcomes": [success("q/a"), success("q/b", waited=0.012345), UNSTARTED]},
+        ),
+    ],
+    ids=["record_step", "poll_steps", "claim", "report"],
+)
+def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
+    command = parse_command(read_object(orjson.dumps(old | new)))
+    record = command_record("commands", 0, b"q", command)
+    assert record.value == encode_command(parse_command(read_object(orjson.dumps(old))))
+    add_new_fields(given := read_object(record.value), record.headers)
+    assert encode_command(parse_command(given)) == encode_command(command) != record.value
+
+
+def test_commands_are_joined_in_order_and_keep_their_headers():
+    headers = [(), (), (CAN_WAIT,), (CAN_WAIT,), ()]
+    records = [NewRecord("commands", 0, b"q", b'{"n":%d}' % n, each) for n, each in enumerate(headers)]
+    joined = [
+        (record.headers, [orjson.loads(value)["n"] for value in values_in(record.value)])
+        for record in join_commands(records)
+    ]
+    assert joined == [((), [0, 1]), ((CAN_WAIT,), [2, 3]), ((), [4])]
