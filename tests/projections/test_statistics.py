@@ -82,6 +82,24 @@ async def test_waiting_is_from_due_to_lease_and_running_from_lease_to_outcome(
     assert durations(run) == [5, 30]  # 4 and 20 s
 
 
+@pytest.mark.parametrize("size", [1, 100])
+async def test_an_extra_job_runs_only_once_it_has_a_slot(
+    projection: Projection, tables: Tables, size: int
+) -> None:
+    story = Story()
+    story.enqueue("default/first", wire_name="slow")
+    story.enqueue("default/extra")
+    story.claim(prefetch=1, start_within=0.5)
+    story.pass_time(0.19)
+    story.report("default/first")
+    story.pass_time(0.001)
+    story.report("default/extra", waited=0.19)
+    for first in range(0, len(story.events), size):
+        await projection.apply(batch_of(story.events[first : first + size]))
+    [(run,)] = await tables.tuples("SELECT run FROM queue_activity WHERE wire_name = 'work'")
+    assert (run[0], sum(run)) == (1, 1)
+
+
 async def test_a_job_whose_signal_does_not_come_has_not_run(projection: Projection, tables: Tables) -> None:
     story = Story()
     story.enqueue(signal={"key": "paid", "timeout_seconds": 40})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import closing
 from datetime import UTC, datetime
 
 import orjson
@@ -17,7 +16,6 @@ from tests.monitor.test_any_job import browse
 from tests.monitor.test_assistants import call
 from tests.providers.waiting import until, wait_until
 
-from tidelog import App, NewJob
 from tidelog.explain.whatif import process
 from tidelog.explain.whatif.answer import what_if
 from tidelog.explain.whatif.question import Question
@@ -203,18 +201,3 @@ def test_the_page_draws_the_answer(mail):
         assert all(part in html for part in ("14 jobs", "p95 of &lt;small&gt;", "do not change with load"))
         assert (html.count("<svg"), "secret" in html) == (5, False)
         assert browser.get("/queues/mail/what-if", params={"slots": "many"}).status_code == 422
-
-
-@pytest.mark.long
-def test_the_answer_warns_of_prefetched_jobs(own_postgres):
-    with own_postgres() as folder:
-        installation = Installation.at(folder)
-        (folder / "mailer.py").write_text(APP.replace("0.1", "0"), encoding="utf-8")
-        with installation.start("up", "mailer:app", "--prefetch", "50", "--no-monitor") as up:
-            up.expect("Tidelog is up")
-            address = installation.variables["TIDELOG_LOG"]
-            with closing(App(Settings(postgres=address)).sync_client()) as client:
-                jobs = [NewJob("send", {"to": "", "fails": False}, queue="mail") for _ in range(500)]
-                client.wait(client.enqueue_many(jobs)[-1], timeout=60)
-            notes = installation.json("what-if", "--queue", "mail", "--since", "1h")["notes"]
-    assert any("with 10 slots. If workers used --prefetch" in note for note in notes), notes

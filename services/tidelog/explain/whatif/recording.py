@@ -114,7 +114,8 @@ class Recorder:
     def __init__(self, recording: Recording) -> None:
         self._recording = recording
         self._open: dict[JobId, RecordedJob] = {}
-        self._extra: set[JobId] = set()
+        self._extra: dict[JobId, int] = {}
+        """The leased extra jobs, each with its `since` from before the lease."""
         self._gated: set[JobId] = set()
         """The open jobs that wait for parents, members or a signal. They arrive when they are released."""
         self._running = 0
@@ -177,9 +178,10 @@ class Recorder:
         elif isinstance(event, events.Leased) and job.due is not None:
             self.size += bool(job.attempts)
             job.attempts.append(Attempt(job.due - job.since, at - max(job.due, job.since)))
+            if event.extra:
+                self._extra[event.job_id] = job.since
             job.since, job.due = at, None
             if event.extra:
-                self._extra.add(event.job_id)
                 return
             self._running += 1
             if self._running >= self._recording.peak:
@@ -206,13 +208,17 @@ class Recorder:
 
     def _end_attempt(self, job: RecordedJob, event: events.JobEvent) -> None:
         at, attempt = int(event.at), job.attempts[-1]
-        if event.job_id in self._extra:  # it has waited for a slot of its claim, and taken none of its own
-            self._extra.remove(event.job_id)
-            started_at = at if getattr(event, "unstarted", False) else int(getattr(event, "started_at", at))
+        since = self._extra.pop(event.job_id, None)
+        if since is None:
+            self._running -= 1
+        elif isinstance(event, events.Returned) and event.unstarted:  # its wait continues
+            job.attempts.pop()
+            job.since, job.due = since, since + attempt.delay
+            return
+        else:  # it has waited for a slot of its claim, and taken none of its own
+            started_at = int(getattr(event, "started_at", None) or job.since)
             attempt.wait = (attempt.wait or 0) + started_at - job.since
             job.since = started_at
-        else:
-            self._running -= 1
         attempt.run = at - job.since
         job.since, job.due = at, int(getattr(event, "due_time", None) or at)
 

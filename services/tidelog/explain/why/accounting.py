@@ -5,9 +5,11 @@ Each microsecond is booked once, on the first `TimeKind` that applies. So the pa
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import chain, repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -71,6 +73,7 @@ class Span:
         self._has_key: dict[JobId, bool] = {}
         self._leased: set[JobId] = set()
         self._previous: JobId | None = None
+        self._extra_lease_index: int | None = None
 
     def add(self, event: events.Transition) -> None:
         """Add the next event."""
@@ -81,9 +84,23 @@ class Span:
         elif event.job_id != self.job.job_id or event.sequence < self.job.enqueue_sequence:
             self._add_other(event)
         elif event.CHANGES or isinstance(event, events.Enqueued):
-            self.events.append(event)
-            if isinstance(event, events.Released):
-                self.predecessor = self._previous
+            self._add_own(event)
+
+    def _add_own(self, event: events.JobEvent) -> None:
+        if self._extra_lease_index is not None and event.state is not JobState.LEASED:
+            # An extra job waits until it gets a slot, and only the end of its lease says when that was.
+            lease = self.events.pop(self._extra_lease_index)
+            self._extra_lease_index = None
+            if isinstance(event, events.Returned) and event.unstarted:
+                return
+            assert isinstance(lease, events.Leased)  # noqa: S101
+            started_at = getattr(event, "started_at", None) or lease.at
+            insort(self.events, replace(lease, at=started_at), key=attrgetter("at"))
+        if isinstance(event, events.Leased) and event.extra:
+            self._extra_lease_index = len(self.events)
+        self.events.append(event)
+        if isinstance(event, events.Released):
+            self.predecessor = self._previous
 
     def _add_other(self, event: events.JobEvent) -> None:
         job_id = self._previous = event.job_id
