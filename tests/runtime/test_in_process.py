@@ -159,7 +159,7 @@ async def test_on_kafka_a_chunk_serves_the_members_of_a_batch_and_a_schedule(kaf
         return sum([member.output_value async for member in ctx.members()])
 
     app.schedule("default/tick", "* * * * * *", double.job(-1))
-    async with asyncio.timeout(SECONDS), running(app, prefetch=20) as client:
+    async with asyncio.timeout(SECONDS), running(app) as client:
         async with client.batch(total.job()) as batch:
             await batch.enqueue_many(map(double.job, range(50)))
         assert await client.result(batch.job_id, timeout=SECONDS) == 2 * sum(range(50))

@@ -80,10 +80,10 @@ def enqueue(client, names, seconds):
     [
         ("attempts", 30, 0.2, ["--processes=2"]),
         ("expiries", 30, 0.2, ["--processes=4"]),
-        ("attempts", 1_500, 0.02, ["--supervise", "--prefetch=20"]),
+        ("attempts", 1_500, 0.02, ["--supervise"]),
         ("attempts", 30, 0, ["--supervise"]),
     ],
-    ids=["attempts", "expiries", "backlog and prefetch", "at once"],
+    ids=["attempts", "expiries", "a backlog of short jobs", "at once"],
 )
 def test_a_job_that_kills_its_process_fails_alone(site, client, policy, jobs, seconds, options):
     ids = enqueue(client, [policy] * jobs, seconds)

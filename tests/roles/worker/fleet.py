@@ -1,4 +1,7 @@
-"""Real drivers and the real core on virtual time. Each command and each reply takes half a round trip."""
+"""Real drivers and the real core on virtual time.
+
+Each command and each reply takes half a round trip. The log confirms an append sooner than that.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,21 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 import orjson
 
 from tidelog.core.decision import OutgoingReply
 from tidelog.core.installation import Installation
 from tidelog.roles.worker.driver.driver import Driver
-from tidelog.roles.worker.driver_port import Answered, Drain, Ended, LeaseKey, Start
+from tidelog.roles.worker.driver_port import Answered, Appended, Drain, Ended, LeaseKey, Start
 from tidelog.roles.worker.outcomes import returned, succeeded
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.codec import decode_reply, encode_command, encode_reply
-from tidelog_events.commands import Claim
+from tidelog_events.commands import Claim, Failure
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command, read_object
+from tidelog_events.replies import Grant
 from tidelog_events.transitions import Leased, Returned
 
 PARTITIONS = 4
@@ -36,6 +41,8 @@ class FleetWorker:
     slots: int
     job_types: tuple[str, ...]
     is_alive: bool = True
+    is_broken: bool = False
+    """Whether all of its handlers fail."""
     lateness: float = 0.0
     """Added to each of its round trips."""
     events: list = field(default_factory=list)
@@ -44,18 +51,30 @@ class FleetWorker:
     """Since when it has had a free slot; `inf` while it has none."""
 
 
+class Run(NamedTuple):
+    """The start of a handler."""
+
+    at: float
+    worker: str
+    grant: Grant
+
+
 class Fleet:
     """An installation with workers. A job's payload is the seconds that it runs.
+
+    A job of the type `pause` then pauses its queue for a minute.
 
     Attributes:
         claims: each claim that was sent, with its time.
         due, started: the times of each job.
         ran_on: the worker of each job.
+        runs: each start of a handler, in order.
         waits: for each job, for how long it was due while one worker of its queue had a free slot.
     """
 
     def __init__(self, trip=0.008):
         self.now, self.trip = 0.0, trip
+        self.runs: list[Run] = []
         self.installation = Installation(PARTITIONS, now=Instant(0))
         self.workers: dict[str, FleetWorker] = {}
         self.claims: list[tuple[float, Claim]] = []
@@ -63,11 +82,11 @@ class Fleet:
         self.due, self.started, self.ran_on, self.waits = {}, {}, {}, {}
         self._agenda, self._numbers = [], itertools.count()
 
-    def add_worker(self, declared, *, job_types=("job",), until_empty=False, **settings):
+    def add_worker(self, declared, *, job_types=("job",), until_empty=False, max_jobs=None, **settings):
         name, settings = f"w{len(self.workers)}", WorkerSettings(**settings)
         policy = settings.policy(tuple(declared))
         driver = Driver(
-            name, name, settings, policy, PARTITIONS, until_empty=until_empty, job_types=job_types
+            name, name, settings, policy, PARTITIONS, max_jobs, until_empty=until_empty, job_types=job_types
         )
         worker = FleetWorker(
             name, driver, policy.queues, settings.concurrency, job_types, free_since=self.now
@@ -114,6 +133,11 @@ class Fleet:
         return Counter(event.worker_id for event in self.events if isinstance(event, Leased))
 
     @property
+    def extra(self):
+        """The jobs that were leased without a slot."""
+        return [event.job_id for event in self.events if isinstance(event, Leased) and event.extra]
+
+    @property
     def released(self):
         return [event.job_id for event in self.events if isinstance(event, Returned)]
 
@@ -148,7 +172,11 @@ class Fleet:
             worker.free_since = min(worker.free_since, self.now) if driver.running < worker.slots else inf
             if not worker.events:  # as in the pump, handlers that return at once end before anything is sent
                 break
-        while batch := [each.command for each in driver.take_commands()]:
+        while outgoing := driver.take_commands():
+            batch = [each.command for each in outgoing]
+            is_durable = driver.is_draining or any(each.is_durable for each in outgoing)
+            appended = Appended(tuple(each.command_id for each in outgoing), is_durable)
+            self._at(self.now + (self.trip + worker.lateness) / 4, partial(self.tell, worker, appended))
             self.claims += [(self.now, each) for each in batch if isinstance(each, Claim)]
             self._at(self._arrival(worker), partial(self._decide, list(map(encode_command, batch))))
         self._wake_at(worker, driver.next_wake())
@@ -163,11 +191,23 @@ class Fleet:
         free_since = min(each.free_since for each in serving)
         self.waits[job_id] = max(0.0, self.now - max(self.due[job_id], free_since))
         self.started[job_id], self.ran_on[job_id] = self.now, worker.name
-        ended = Ended(key, succeeded(grant, b"1"))
+        self.runs.append(Run(self.now, worker.name, grant))
+        ended = Ended(key, self._outcome(worker, grant))
         if seconds := float(bytes(grant.payload)):
             self._at(self.now + seconds, partial(self.tell, worker, ended))
         else:
             worker.events.append(ended)
+
+    def _outcome(self, worker, grant):
+        in_a_minute = Instant(round((self.now + 60) * SECOND))
+        if worker.is_broken:
+            fence = {"job_id": grant.job_id, "attempt": grant.attempt, "lease": grant.lease}
+            return Failure(**fence, error="broken", next_due=in_a_minute)
+        if grant.wire_name == "pause":
+            outcome = returned(grant, due=in_a_minute)
+            outcome.pause_queue = True
+            return outcome
+        return succeeded(grant, b"1")
 
     def _decide(self, commands):
         outputs = list(self.installation.pass_time(Instant(round(self.now * SECOND))))

@@ -21,6 +21,7 @@ def granted(
     cancel_requested: bool = False,
     returned: int | None = None,
     waits: int | None = None,
+    extra: bool = False,
 ) -> Grant:
     """A job with a lease."""
     return Grant(
@@ -35,4 +36,5 @@ def granted(
         due_time=Instant(0),
         returned=returned or UNSET,
         waits=waits or UNSET,
+        extra=True if extra else UNSET,
     )

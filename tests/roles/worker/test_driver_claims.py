@@ -355,19 +355,6 @@ def test_a_worker_whose_slots_mostly_wait_says_so_once(
     assert all("95 % of the time. A --concurrency above 10 would" in message for message in advice)
 
 
-@pytest.mark.parametrize(
-    ("run", "trip", "prefetch", "is_needed"),
-    [(0.005, 0.095, 0, True), (0.005, 0.095, 1, False), (0.04, 0.01, 0, False), (0.1, 0.2, 0, False)],
-    ids=["short handlers", "it prefetches", "busy slots", "too long for prefetch"],
-)
-def test_a_worker_asks_for_prefetch_while_it_would_help(run, trip, prefetch, is_needed) -> None:
-    sim = Simulation(concurrency=10, prefetch=prefetch)
-    rounds = itertools.islice(drain(sim, {"q": 10_000}, run=run, trip=trip), 250)
-    needs = [sim.driver.needs_prefetch for _ in rounds]
-    assert any(needs[:125]) == any(needs[125:]) == is_needed
-    assert not all(needs[125:]), "each measurement counts only for a moment"
-
-
 def test_with_one_slot_the_more_urgent_queue_is_asked_first() -> None:
     sim = Simulation(Strict(["a", "b"]), concurrency=1)
     assert (slots(sim), watched(sim)) == ([("a", 1, 0.0)], [("b", 15.0)])

@@ -53,7 +53,7 @@ def test_no_job_waits_while_a_worker_of_its_queue_has_a_free_slot(seed):
         fleet.run(10)
     assert fleet.started.keys() == fleet.due.keys()
     assert max(fleet.waits.values()) < 0.25
-    assert fleet.released == []
+    assert Counter(fleet.released) <= Counter(fleet.extra), "each job that has come with a slot runs in it"
 
 
 def test_a_busy_queue_gets_the_slots_of_idle_ones():

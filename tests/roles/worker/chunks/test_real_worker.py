@@ -152,10 +152,7 @@ async def test_a_metric_has_the_size_of_each_call(installation):
     assert [value(f"chunk_jobs_{each}", wire_name="measured") for each in ("count", "sum")] == [2, 6]
 
 
-@pytest.mark.parametrize("prefetch", [0, 20])
-async def test_calls_in_threads_take_turns_and_find_the_bad_item_on_postgres(
-    postgres_dsn, tmp_path, prefetch
-):
+async def test_calls_in_threads_take_turns_and_find_the_bad_item_on_postgres(postgres_dsn, tmp_path):
     app, inside, at_once = App(Settings(log=postgres_dsn, postgres=postgres_dsn, store=tmp_path)), [], set()
 
     @app.chunk("work", size=8, wait=0.05, calls=1, timeout=SECONDS, retry=Retry(3, delays=[0.01]))
@@ -166,7 +163,7 @@ async def test_calls_in_threads_take_turns_and_find_the_bad_item_on_postgres(
         return [100 // each for each in inside.pop()]
 
     await initialise(app.settings)
-    async with running(app, concurrency=16, prefetch=prefetch) as client:
+    async with running(app, concurrency=16) as client:
         ids = await client.enqueue_many([work.job(n) for n in range(40)], timeout=SECONDS)
         bad, *healthy = [await client.wait(each, timeout=SECONDS) for each in ids]
     assert (bad.state, at_once) == ("DeadLettered", {1})
