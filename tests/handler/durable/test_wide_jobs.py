@@ -21,9 +21,9 @@ def commands(monkeypatch):
     """Lets the harness linger as a worker does, and collects the names of all records. A poll repeats one."""
     record, poll, names = WorkerStepHost.record, WorkerStepHost.poll, []
 
-    def collect(host, name, steps):
+    def collect(host, name, steps, follows=None):
         names.extend(step.known.name for step in steps)
-        return record(host, name, steps)
+        return record(host, name, steps, follows)
 
     let_workers_linger(monkeypatch)
     monkeypatch.setattr(WorkerStepHost, "record", collect)

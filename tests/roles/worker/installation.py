@@ -74,7 +74,15 @@ class Installation:
 
     async def replace_engine(self) -> None:
         """Stop the engine. Another one takes over its partitions."""
+        await self.stop_engine()
+        await self.start_engine()
+
+    async def stop_engine(self) -> None:
+        """Leave the partitions without an engine."""
         await self._engine.aclose()
+
+    async def start_engine(self) -> None:
+        """Start an engine, after `stop_engine`."""
         await self._engine.enter_async_context(_running_engine(self.open_log))
 
     async def until(self, job_id: str, kind: type[E]) -> E:
@@ -89,6 +97,10 @@ class Installation:
                 read = decode_transition(record.value)
                 if isinstance(read, JobEvent):
                     self._events[read.job_id].append(read)
+
+    def events(self, job_id: str, kind: type[E]) -> list[E]:
+        """The events of a kind that `until` has read for a job."""
+        return [event for event in self._events[job_id] if isinstance(event, kind)]
 
     def steps(self, job_id: str) -> list[str]:
         """The types of a job's events that `until` has read, without renewals of the lease."""
