@@ -23,7 +23,7 @@ class _Enqueue(NamedTuple):
     confirmed: asyncio.Future[None]
 
 
-class Unconfirmed:
+class UnconfirmedEnqueues:
     """The enqueues of one client that went ahead and have no reply yet. Times are monotonic."""
 
     def __init__(self) -> None:
