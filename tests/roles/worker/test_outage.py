@@ -15,7 +15,7 @@ from tidelog.client.building.newjob import NewJob
 from tidelog.client.sending.sender import Sender
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
 from tidelog.roles.worker.pump import LogFactory
-from tidelog_events.transitions import Succeeded
+from tidelog_events.transitions import Leased, Returned, Succeeded
 
 
 class FailingProducer(Producer):
@@ -187,6 +187,12 @@ async def test_an_unavailable_log_only_delays_jobs(
                 await installation.until(job_id, Succeeded)
     assert sorted(ran) == list(range(8))
     assert not plan
-    assert all(installation.steps(job_id) == ["enqueued", "leased", "succeeded"] for job_id in ids)
+    for job_id in ids:
+        # An extra job is released if the log refuses the outcome that would have freed its slot.
+        releases = installation.events(job_id, Returned)
+        assert [each.unstarted for each in releases] in ([], [True])
+        assert not releases or installation.events(job_id, Leased)[0].extra
+        released = ["leased", "returned"] * len(releases)
+        assert installation.steps(job_id) == ["enqueued", *released, "leased", "succeeded"]
     assert "cannot send commands to the log" in caplog.text
     assert "can send commands to the log again" in caplog.text
