@@ -104,6 +104,11 @@ def is_generated(key: str) -> bool:
     return len(key) == _UUID_DIGITS and key == _with_check(key[:12], key[16:30])
 
 
+def generated_at(key: str) -> Instant | None:
+    """When a key was generated, by the clock of its generator. None for any other key."""
+    return Instant(int(key[:12], 16) * 1_000) if is_generated(key) else None
+
+
 def _generated_key(now: Instant, digits: str) -> str:
     milliseconds = (now // 1_000) & _TIME_MASK
     return _with_check(milliseconds.to_bytes(6).hex(), _VARIANT_10[digits[0]] + digits[1:14])

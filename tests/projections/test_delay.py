@@ -11,9 +11,12 @@ from tests.projections.log import BOUND, TOPICS, log_of, reach, until, write
 from tests.projections.story import JOB, Story
 from tests.providers.postgres import in_database
 
+from tidelog import NewJob
 from tidelog.inspection.lag import wait_until_fresh
 from tidelog.roles.projector import Projector
 from tidelog.util.clock import cancel_and_wait
+from tidelog_events.identity import random_key
+from tidelog_events.instants import Instant
 from tidelog_projections.projection import Projection
 from tidelog_projections.wakeups import Listener
 
@@ -91,6 +94,19 @@ async def test_a_reader_wakes_the_projector(projection, tables, dsn, read, monke
             case _:
                 await wait_until_fresh(log, TOPICS.transitions, reader, None)
         assert await tables.tuples("SELECT state FROM jobs") == [("Cancelled",)]
+
+
+async def test_a_job_with_a_new_key_is_found_although_its_engine_decides_it_later(projection, monkeypatch):
+    monkeypatch.setattr("tidelog_projections.projection._NEW_SECONDS", BOUND)
+    job_id, story = NewJob("work").job_id, ended_job()
+    log = await log_of(story)
+    async with at_work(Projector(log, TOPICS, projection)):
+        reading = asyncio.create_task(projection.job(job_id))
+        assert await projection.job("default/missing") is None
+        assert await projection.job(f"default/{random_key(Instant(0), bytes(7))}") is None
+        story.enqueue(job_id)
+        write(log, story)
+        assert (await reading).job_id == job_id
 
 
 @pytest.mark.parametrize("hurries", [False, True])
