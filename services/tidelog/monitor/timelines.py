@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.explain.why import Timeline, ask_timeline
 from tidelog.inspection.lag import wait_until_fresh
 from tidelog.monitor.problems import Problem
+from tidelog.util.clock import shared_result
 from tidelog_events.identity import JobId, queue_of
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Timelines:
             reading.task = asyncio.create_task(self._read(log, projection, job_id, reading))
             reading.task.add_done_callback(lambda task: task.cancelled() or task.exception())
         # Other requests may still wait for the timeline if this request is cancelled.
-        return await asyncio.shield(reading.task)
+        return await shared_result(reading.task)
 
     async def _read(
         self, log: Log, projection: Projection, job_id: JobId, reading: _Reading

@@ -141,6 +141,12 @@ async def gather(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         await cancel_and_wait(*tasks)
 
 
+async def shared_result(task: asyncio.Task[T]) -> T:
+    """Wait for a task that outlives its callers. `asyncio.shield` logs its error if a caller has left."""
+    await asyncio.wait([task])
+    return task.result()
+
+
 async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     """Cancel the tasks that exist, and wait until they have ended. Their errors are not raised."""
     if started := [task for task in tasks if task is not None]:

@@ -71,6 +71,21 @@ async def test_a_process_on_the_log_of_an_earlier_release_says_what_to_do(
             await reader.partitions(TP.topic)
 
 
+async def test_a_shared_query_that_fails_after_a_caller_has_left_logs_no_traceback(
+    log: PostgresLog, postgres_dsn: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = await asyncpg.connect(postgres_dsn)
+    async with connection.transaction():
+        await connection.execute("ALTER TABLE tidelog_log.topics RENAME COLUMN cleanup TO former")
+        leaving, staying = (asyncio.create_task(log.partitions(TP.topic)) for _ in range(2))
+        await asyncio.sleep(0)
+        leaving.cancel()
+    await connection.close()
+    with pytest.raises(LogError, match="older than this release"):
+        await staying
+    assert [each for each in caplog.records if each.name == "asyncio"] == []
+
+
 async def test_a_process_on_the_log_of_a_later_release_does_not_advise_to_drop_it(
     log: PostgresLog, postgres_dsn: str
 ) -> None:

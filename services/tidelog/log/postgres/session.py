@@ -22,7 +22,7 @@ from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogOutdated, LogUnavailable, OutcomeUnknown
 from tidelog.log.postgres.standby import SESSION_SETTINGS, CancelledWaits
 from tidelog.log.traffic import SilenceTimeout, Traffic
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import Backoff, shared_result
 from tidelog_postgres.address import PostgresAddress
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
 from tidelog_postgres.connector import Connector, belongs_to_connection, is_outdated, is_refusal, is_transient
@@ -281,7 +281,7 @@ class Session:
             self._together[sql] = set(), task
         calls, task = self._together[sql]
         calls.add(numbers)
-        return [row for row in await asyncio.shield(task) if row[: len(numbers)] == numbers]
+        return [row for row in await shared_result(task) if row[: len(numbers)] == numbers]
 
     async def scan(self, sql: str, *arguments: Any) -> Rows:
         """Like `fetch`, for a query outside the log's functions whose estimated cost grows with the log."""

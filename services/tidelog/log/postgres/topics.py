@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.log.adapter import log_moved, topic_mismatch, unknown_partition, unknown_topic
 from tidelog.log.port import Cleanup, TopicPartition, TopicSpec
 from tidelog.log.postgres.session import STATEMENT_SECONDS, Session, transaction
+from tidelog.util.clock import shared_result
 
 if TYPE_CHECKING:
     import asyncpg
@@ -96,7 +97,7 @@ class TopicCatalog:
         self._session.check_open()
         topic = self._known.get(name)
         if topic is None:
-            for row in await asyncio.shield(self._finding.get(name) or self._start_finding(name)):
+            for row in await shared_result(self._finding.get(name) or self._start_finding(name)):
                 topic = self._known[name] = self._read(row)
         if topic is None:
             await self.check_not_moved(f"{name} (moved)")  # `tidelog move-log` may have renamed it
