@@ -20,7 +20,7 @@ import orjson
 
 from bench.figures import MeasureFailed
 from bench.tools import process
-from bench.workload import STEPS, WIDTH, add_one
+from bench.workload import LENGTH, STEPS, WIDTH, add_one
 
 _PACKAGES: Final = Path(__file__).parents[1] / ".cache/restate/node_modules/@restatedev"
 _HANDLERS: Final = "127.0.0.1:9080"
@@ -108,6 +108,11 @@ async def _serve_handlers() -> None:
             number = await ctx.run_typed(name, add_one, number=number)
         return number
 
+    async def two_hundred_steps_in_a_row(ctx: Any, number: int) -> int:
+        for index in range(LENGTH):
+            number = await ctx.run_typed(f"step-{index}", add_one, number=number)
+        return number
+
     async def one_call(ctx: Any, number: int) -> int:
         return int(await ctx.service_call(child, number))
 
@@ -121,9 +126,8 @@ async def _serve_handlers() -> None:
         return await add_all(number, [ctx.service_call(child, 0) for _ in range(WIDTH)])
 
     service = restate.Service("bench")
-    child, *_ = (
-        service.handler()(handler) for handler in (plain, three_steps, one_call, hundred_steps, hundred_calls)
-    )
+    handlers = plain, three_steps, two_hundred_steps_in_a_row, one_call, hundred_steps, hundred_calls
+    child, *_ = (service.handler()(handler) for handler in handlers)
     config = Config.from_mapping(
         bind=[_HANDLERS],
         loglevel="ERROR",

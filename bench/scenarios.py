@@ -264,10 +264,12 @@ class Scenario:
 
     def suits(self, tool: str) -> bool:
         """Whether the tool can run it."""
-        if self is SCENARIOS["long"] and tool in {"restate", "absurd"}:
+        if self is SCENARIOS["long"] and tool == "absurd":
             return False
         if self.run is None:
             return tool in {"tidelog", "tidelog-kafka", *STEPS_ONLY}
+        if tool == "pgqueuer-unlimited":
+            return isinstance(self.run, partial)  # a backlog, which the others run with ten slots
         if self.run is _crowd:
             return tool.startswith("tidelog-kafka")
         if tool == "tidelog-kafka-256":

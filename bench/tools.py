@@ -362,7 +362,10 @@ class Pgqueuer(Tool):
             queue = PgQueuer.from_asyncpg_pool(pool)
             for name in setup.queue_names:
                 queue.entrypoint(name)(handle)
-            await queue.run(batch_size=setup.slots // 2, max_concurrent_tasks=setup.slots)
+            if setup.tool == "pgqueuer-unlimited":  # its defaults
+                await queue.run()
+            else:
+                await queue.run(batch_size=setup.slots // 2, max_concurrent_tasks=setup.slots)
 
 
 class Procrastinate(Tool):
@@ -526,6 +529,7 @@ class Celery(Tool):
 
 TOOLS: Final[Mapping[str, type[Tool]]] = {
     "pgqueuer": Pgqueuer,
+    "pgqueuer-unlimited": Pgqueuer,
     "tidelog": Tidelog,
     "tidelog-send": TidelogSend,
     "tidelog-kafka": TidelogKafka,

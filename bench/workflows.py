@@ -20,7 +20,7 @@ from bench.budget import Meter, Usage
 from bench.figures import Figure, MeasureFailed
 from bench.restate_peer import running_restate
 from bench.tools import Setup, Tidelog, process, role
-from bench.workload import STEPS, WIDTH, add_one
+from bench.workload import LENGTH, STEPS, WIDTH, add_one
 from tidelog import StrictContext
 
 Call: TypeAlias = Callable[[int], Awaitable[int]]
@@ -33,9 +33,8 @@ _ADDS: Final = {"plain": 1, "three_steps": len(STEPS), "one_call": 1}
 _WIDE: Final = ("hundred_steps", "hundred_calls")
 """The jobs of the scenario `wide`. They add `WIDTH`."""
 _LONG: Final = "two_hundred_steps_in_a_row"
-"""The job of the scenario `long`. It adds `_LENGTH`."""
-_LENGTH: Final = 200
-_JOBS: Final = {"steps": _ADDS, "wide": dict.fromkeys(_WIDE, WIDTH), "long": {_LONG: _LENGTH}}
+"""The job of the scenario `long`. It adds `LENGTH`."""
+_JOBS: Final = {"steps": _ADDS, "wide": dict.fromkeys(_WIDE, WIDTH), "long": {_LONG: LENGTH}}
 _ALONE_JOBS: Final = 100
 _SETTLE_SECONDS: Final = 0.6
 """A projector writes its rows up to half a second after the results, and that work must count too."""
@@ -62,7 +61,7 @@ async def three_steps(ctx: StrictContext, number: int) -> int:
 @app.job("long", queue="bench")
 async def long(ctx: StrictContext, number: int) -> int:
     """A job with many steps in sequence."""
-    for index in range(_LENGTH):
+    for index in range(LENGTH):
         number = await ctx.step(f"step-{index}", add_one, number)
     return number
 
@@ -122,7 +121,7 @@ def _calls_of(client: tidelog.Client) -> Calls:
 async def _restate(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
     """With the server and the handlers in their own processes."""
     async with running_restate(setup.folder) as call:
-        yield {name: partial(call, name) for name in (*_ADDS, *_WIDE)}
+        yield {name: partial(call, name) for name in (*_ADDS, *_WIDE, _LONG)}
 
 
 @asynccontextmanager
@@ -141,7 +140,7 @@ async def _dbos(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
     call = DBOS.workflow()(workflow)
     await asyncio.to_thread(DBOS.launch)
     try:
-        yield {"three_steps": partial(call, len(STEPS)), _LONG: partial(call, _LENGTH)}
+        yield {"three_steps": partial(call, len(STEPS)), _LONG: partial(call, LENGTH)}
     finally:
         await asyncio.to_thread(DBOS.destroy)
 
