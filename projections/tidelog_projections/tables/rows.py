@@ -117,7 +117,11 @@ TRANSITION_COLUMNS: Final = (
 
 
 def transition_row(event: JobTransition) -> Row:
-    """A transition as a row of `TRANSITION_COLUMNS`. Fields that its type does not have are null."""
+    """A transition as a row of `TRANSITION_COLUMNS`. Fields that its type does not have are null.
+
+    So is the worker of a release before the handler began, since no worker has run that attempt.
+    """
+    worker_id = None if getattr(event, "unstarted", False) else getattr(event, "worker_id", None)
     return (
         event.job_id,
         event.ordinal,
@@ -125,7 +129,7 @@ def transition_row(event: JobTransition) -> Row:
         event.TYPE,
         event.state,
         event.attempt,
-        storable(getattr(event, "worker_id", None)),
+        storable(worker_id),
         storable(event.actor),
         getattr(event, "due_time", None),
         getattr(event, "lease_expiry", None),

@@ -22,6 +22,7 @@ from tidelog_events.identity import is_generated
 from tidelog_events.instants import Instant, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_events.transitions import Returned
 
 if TYPE_CHECKING:
     from tidelog_projections.read.queries import TransitionRow
@@ -140,6 +141,8 @@ def result_of(task: Any, job: JobRecord, history: Sequence[TransitionRow]) -> An
     result = new_result(task, job.job_id, payload if isinstance(payload, dict) else {})
     rows = [row for row in history if job.enqueue_sequence <= row.sequence <= job.sequence]
     leases = [row for row in rows if row.state is JobState.LEASED]
+    unstarted = {row.ordinal - 1 for row in rows if row.type == Returned.TYPE and row.worker_id is None}
+    runs = [lease for lease in leases if lease.ordinal not in unstarted]
     errors = [_error(row.error, row.failure_detail) for row in rows if row.error]
     status = _STATUSES.get(
         job.state, TaskResultStatus.FAILED if job.state.is_terminal else TaskResultStatus.READY
@@ -150,11 +153,11 @@ def result_of(task: Any, job: JobRecord, history: Sequence[TransitionRow]) -> An
         result,
         status=status,
         enqueued_at=result.enqueued_at or django_time(job.enqueued_at),
-        started_at=django_time(leases[0].at) if leases else None,
-        last_attempted_at=django_time(leases[-1].at) if leases else None,
+        started_at=django_time(runs[0].at) if runs else None,
+        last_attempted_at=django_time(runs[-1].at) if runs else None,
         finished_at=None if job.terminal_at is None else django_time(job.terminal_at),
         errors=errors,
-        worker_ids=[""] * (job.attempt - len(leases)) + [row.worker_id for row in leases],
+        worker_ids=[""] * (job.attempt - len(leases)) + [row.worker_id for row in runs],
         _return_value=stored.output_value,
     )
     return with_guards(result, {name: guards[field] for name, field in _VALUES.items() if field in guards})

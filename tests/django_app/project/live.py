@@ -33,6 +33,7 @@ from shop.urls import beside_a_view
 from tidelog import App, Settings, outbox
 from tidelog.django import backend, task_results, with_dashboard
 from tidelog.encryption import DataKeyErased
+from tidelog_events.commands import Claim, Report, ReturnedOutcome
 from tidelog_postgres.address import PostgresAddress
 
 
@@ -118,6 +119,16 @@ class Running(TestCase):
         for _ in range(20):  # all but the first return before the engine has replied
             job_id = app.sync_client().enqueue("orders.tasks.count_orders", {}, queue="mail", delay=3_600)
             assert tasks.count_orders.get_result(job_id).status == "READY"
+
+    def test_a_lease_under_which_the_task_never_began_is_no_attempt(self):
+        client = app.sync_client()
+        job_id = client.enqueue("orders.tasks.far_away", {}, queue="unserved")
+        for attempt, (worker, expected) in enumerate((("idle", []), ("stopped", ["stopped"])), 1):
+            client.execute(Claim(worker_id=worker, queue="unserved"))
+            release = ReturnedOutcome(job_id=job_id, attempt=attempt, unstarted=worker == "idle")
+            client.execute(Report(worker_id=worker, outcomes=[release]))
+            result = tasks.far_away.get_result(job_id)
+            assert (result.worker_ids, result.started_at is None) == (expected, not expected)
 
     def test_another_process_finds_the_long_queue_of_an_id(self):
         result = tasks.far_away.using(queue_name="a-queue-that-no-setting-names").enqueue()
