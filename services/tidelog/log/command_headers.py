@@ -34,6 +34,12 @@ def command_record(
     topic: str, partition: int, key: bytes, command: Command, headers: tuple[Header, ...] = ()
 ) -> NewRecord:
     """The record of a command, which engines of the last release accept too."""
+    value, new_fields = split_command(command)
+    return NewRecord(topic, partition, key, value, headers + new_fields)
+
+
+def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
+    """Encode a command without its new fields, and as a header those of them that it has."""
     new: dict[str, object] = {}
     if isinstance(command, StepCommand) and command.follows is not None:
         new = {"follows": command.follows}
@@ -44,9 +50,7 @@ def command_record(
     elif type(command) is Report and any(rows := list(map(_new_fields_of, command.outcomes))):
         new = {"outcomes": rows}
         command = replace(command, outcomes=list(map(_without_new_fields, command.outcomes)))
-    if new:
-        headers = (*headers, (_NEW_FIELDS, encode(new)))
-    return NewRecord(topic, partition, key, encode_command(command), headers)
+    return encode_command(command), ((_NEW_FIELDS, encode(new)),) if new else ()
 
 
 def _new_fields_of(row: Outcome) -> dict[str, object]:

@@ -10,10 +10,10 @@ from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state.partition import PartitionState
-from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, command_record
+from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, split_command
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
-from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch
+from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch, Headers
 from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim, Command, Enqueue
@@ -190,9 +190,10 @@ class Intake:
 
     def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
-        whole = command_record(record.topic, target, b"", command)
-        if headers := whole.headers:  # without its `follows`, a step could be stored behind a hole
-            record = record._replace(value=whole.value)
+        headers: Headers = ()
+        if record.headers:  # without its `follows`, a step could be stored behind a hole
+            value, headers = split_command(command)
+            record = record._replace(value=value) if headers else record
         if record.topic != self._commands_topic:
             batch.reject(
                 record,
