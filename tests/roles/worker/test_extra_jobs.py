@@ -391,3 +391,27 @@ def test_extra_jobs_that_arrive_late_are_released_at_once(lease_seconds, delay):
     sim.advance(delay)
     sim.grant(claim, *jobs, more_due=True)
     assert (sim.started, sim.reported) == (jobs[:4], [(job.job_id, "Returned") for job in jobs[4:]])
+
+
+def test_a_cancelled_extra_job_ends_although_all_slots_stay_busy():
+    fleet, _, ids = backlog(BEHIND_LONG_ONES)
+    while not set(ids[310:]) & set(fleet.extra):
+        assert fleet.now < 1
+        fleet.run(0.001)
+    fleet.command(type="cancel", job_id=(job_id := waiting(fleet)[-1]))
+    fleet.run(LATE)
+    assert [event.job_id for event in events(fleet, Cancelled)] == [job_id]
+
+
+@pytest.mark.parametrize("trip", [0.02, 0.04])
+def test_a_slow_log_does_not_prolong_the_wait_behind_long_jobs(trip):
+    fleet = Fleet(trip)
+    ids = [fleet.enqueue("q", seconds) for seconds in BEHIND_LONG_ONES]
+    fleet.add_worker(["q"])
+    while not set(ids[300:310]) & set(fleet.extra):
+        assert fleet.now < 3
+        fleet.run(0.001)
+    fleet.add_worker(["q"])
+    idle_since = fleet.now
+    fleet.run(5)
+    assert min(fleet.started[each] for each in fleet.released) - idle_since <= LATE

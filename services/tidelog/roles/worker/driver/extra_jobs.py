@@ -18,7 +18,7 @@ from tidelog.roles.worker.driver.attempts import Attempts
 from tidelog.roles.worker.driver.leases import Phase
 from tidelog.roles.worker.driver.reports import Reports
 from tidelog.roles.worker.driver_port import LeaseKey
-from tidelog.roles.worker.outcomes import unstarted
+from tidelog.roles.worker.outcomes import cancelled, unstarted
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Failure, Outcome, ReturnedOutcome, Success, Unroutable
 from tidelog_events.identity import CommandId, QueueName
@@ -27,12 +27,14 @@ from tidelog_events.replies import ClaimReply, Grant
 _START_SECONDS: Final = 0.5
 """No extra job starts later than this after its claim was sent. A pause or a new limit waits for as long."""
 _HOLD_SECONDS: Final = 0.2
-"""An extra job without a slot is released after this time, so that it never waits long behind a slow one."""
+"""An extra job without a slot is released so long after its claim, and so never waits behind a slow one."""
 _MAX_WORK_SECONDS: Final = 0.12
 """For how long the jobs of one claim are meant to occupy its slots. The rest of the hold is for outliers."""
 _ROUND_TRIPS: Final = 10
 """With work for so many round trips, a slot waits for the engine for a tenth of its time."""
 _SAMPLES: Final = 64
+_MIN_SAMPLES: Final = 10
+"""The first jobs to end are the shortest, so a few of them say little about the others."""
 _SHORTEST_SECONDS: Final = 0.0001
 
 
@@ -76,6 +78,8 @@ class Sizing:
     def wanted(self, queue: QueueName, slots: int) -> int:
         """The extra jobs for a claim: equally many for each slot, and at most twice those measured."""
         handlers, round_trip = self._handlers[queue], self.round_trip.seconds
+        if handlers.count < _MIN_SAMPLES:
+            return 0
         seconds = min(_ROUND_TRIPS * round_trip, _MAX_WORK_SECONDS, (self.start_within - round_trip) / 2)
         turns = int(seconds / max(handlers.seconds + self.append.seconds, _SHORTEST_SECONDS))
         return slots * max(0, min(turns, 2 * handlers.count // slots, MAX_CLAIMED_JOBS // slots - 1))
@@ -144,7 +148,8 @@ class ExtraJobs:
     def add(self, reply: ClaimReply, sent_at: float, now: float) -> None:
         """Hold the extra jobs of a reply, or of its next part. Its other jobs have started."""
         if reply.command_id not in self._claims:
-            release_at = min(now + _HOLD_SECONDS, sent_at + self._sizing.start_within)
+            held_until = max(sent_at + _HOLD_SECONDS, now + _MAX_WORK_SECONDS)
+            release_at = min(held_until, sent_at + self._sizing.start_within)
             if sent_at <= self._paused_at:
                 release_at = now
             self._claims[reply.command_id] = _Claim(sent_at, now, release_at)
@@ -194,7 +199,7 @@ class ExtraJobs:
                     claim.release_at = now
 
     def cancel(self, key: LeaseKey) -> None:
-        """A job that still waits is reported as cancelled when its turn comes."""
+        """A job that still waits is reported as cancelled when its turn or its release comes."""
         for claim in self._claims.values():
             for grant in claim.waiting:
                 if (grant.job_id, grant.lease) == key:
@@ -212,6 +217,7 @@ class ExtraJobs:
 
     def _release(self, claim_id: CommandId | None, now: float) -> None:
         for grant in self._claims.pop(claim_id).waiting:
-            self._reports.add(unstarted(grant), give_up_at=now + self._lease_seconds)
+            outcome = cancelled(grant) if grant.cancel_requested else unstarted(grant)
+            self._reports.add(outcome, give_up_at=now + self._lease_seconds)
             self._sizing.forget(grant.queue)
             self._released += 1
