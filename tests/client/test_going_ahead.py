@@ -22,6 +22,7 @@ from tidelog import (
 from tidelog.client.methods import reading
 from tidelog.client.sending import unconfirmed
 from tidelog.core.rules import creation
+from tidelog.log.command_headers import CAN_WAIT
 from tidelog.log.port import LogUnavailable, TopicPartition
 from tidelog.roles.engine import intake
 from tidelog_events.codec import values_in
@@ -358,3 +359,14 @@ async def test_the_reads_of_an_observer_send_no_command(site):
         await until(lambda: seen, BOUND)
     assert seen == [(None, {job_id})]
     assert [each["type"] for each in await site.values(site.topics.commands)] == ["enqueue"]
+
+
+async def test_only_the_enqueues_of_a_tight_loop_let_the_engine_defer_its_commit(site, monkeypatch):
+    monkeypatch.setattr(unconfirmed, "_STREAM_SECONDS", HOUR)
+    await site.client.enqueue("awaited", queue=NEAR, key="awaited", delay=HOUR)
+    ids = [await site.client.enqueue("plain", queue=NEAR, delay=HOUR) for _ in range(15)]
+    assert await site.client.get(ids[-1]) is not None
+    reader = await site.log.reader({TopicPartition(site.topics.commands, partition_of(NEAR, PARTITIONS)): 1})
+    records = await reader.read(max_records=len(ids), timeout=BOUND)
+    await reader.close()
+    assert [CAN_WAIT in record.headers for record in records] == [False] * 10 + [True] * 5

@@ -104,6 +104,20 @@ async def test_a_success_is_committed_at_once_if_somebody_else_is_told(house, lo
 
 
 @pytest.mark.usefixtures("long_linger")
+async def test_a_stream_of_such_commands_is_not_read_one_by_one(house, log, monkeypatch):
+    monkeypatch.setattr("tidelog.roles.engine.processor._STREAM_SECONDS", 0.3)
+    async with house.running(log):
+        await lease(house, "q/a")
+        for number in range(5):
+            sent_at = time.monotonic()
+            await send_ahead(house, step(f"s{number}"))
+            await log.until_decided(3 + number)
+        await house.ask(enqueue("q/b", command_id="b"))
+    assert log.transactions[-1] == ["step_recorded"] * 5 + ["enqueued"]
+    assert log.began_at[-1] - sent_at >= 0.3
+
+
+@pytest.mark.usefixtures("long_linger")
 async def test_a_stopping_engine_leaves_no_such_command_behind(house, log):
     async with house.running(log):
         await lease(house, "q/a")

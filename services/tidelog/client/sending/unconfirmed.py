@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from math import inf
 from typing import Final, NamedTuple
 
@@ -14,6 +15,8 @@ _logger: Final = logging.getLogger("tidelog.client.client")
 
 _MAX_LEAD_SECONDS: Final = 1.0
 """How far a caller may be ahead of an engine. So it soon notices a dead or slow one."""
+_STREAM_ENQUEUES: Final = 10
+_STREAM_SECONDS: Final = 0.05
 
 
 class _Enqueue(NamedTuple):
@@ -30,6 +33,7 @@ class UnconfirmedEnqueues:
         self._enqueues: dict[CommandId | None, _Enqueue] = {}
         self._answered: dict[Partition, float] = {}
         """When the newest command was sent that the engine of each partition has answered."""
+        self._recent: deque[float] = deque(maxlen=_STREAM_ENQUEUES)
         self._has_met_refusal = False
 
     def __bool__(self) -> bool:
@@ -39,8 +43,13 @@ class UnconfirmedEnqueues:
         """Whether another enqueue may go ahead."""
         return now - self._answered.get(partition, -inf) < _MAX_LEAD_SECONDS and not self._has_met_refusal
 
+    def is_streaming(self, now: float) -> bool:
+        """Whether enqueues follow each other so closely that they should share their transactions."""
+        return len(self._recent) == _STREAM_ENQUEUES and now - self._recent[0] < _STREAM_SECONDS
+
     def add(self, command_id: CommandId, partition: Partition, job_id: JobId, now: float) -> None:
         """An enqueue is sent. The same job may be on its way already."""
+        self._recent.append(now)
         if command_id not in self._enqueues:
             self._enqueues[command_id] = _Enqueue(partition, job_id, now, asyncio.Future())
 
