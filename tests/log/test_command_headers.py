@@ -44,3 +44,8 @@ def test_commands_are_joined_in_order_and_keep_their_headers():
         for record in join_commands(records)
     ]
     assert joined == [((), [0, 1]), ((CAN_WAIT,), [2, 3]), ((), [4])]
+
+
+def test_a_command_that_stays_alone_keeps_its_key():
+    records = [NewRecord("commands", 0, b"mail", b"{}"), NewRecord("commands", 0, b"img", b"{}", (CAN_WAIT,))]
+    assert join_commands(records) == records

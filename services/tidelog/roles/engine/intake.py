@@ -114,18 +114,18 @@ class Intake:
             batch.reject(_single(record, value, index), str(error))
             return
         command = parse_command(given)
-        forwarded = value
+        parsed = command
         if type(command) is Enqueue:
             if index is None and record.key and record.key != command.target_queue.encode():
                 self._warn_of_key(record, command)
             if command.expires_in is not None or record.headers:
                 command = _completed(command, record, now)
-                forwarded = encode_command(command)
         if not isinstance(command, Invalid):
             target = partition_for(command, self._partitions)
             if isinstance(target, Invalid):
                 command = target
             elif target is not None and target != self._state.partition:
+                forwarded = value if command is parsed else encode_command(command)
                 self._forward(batch, _single(record, forwarded, index), command, target)
                 return
         if command.reply_to is None and isinstance(command, Invalid):
