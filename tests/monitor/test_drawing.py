@@ -89,3 +89,15 @@ def test_each_attempt_has_its_wait_and_its_run_on_one_axis() -> None:
     _, last = attempts(steps, Instant(9_000 * SECOND))  # the axis ends with the job
     assert (last.delayed, last.waited) == ((600.0, 100.0), (700.0, 100.0))
     assert (last.ran, last.outcome) == ((800.0, 200.0), "succeeded")
+
+
+def test_a_lease_under_which_the_handler_never_began_is_part_of_the_wait() -> None:
+    steps = [
+        step(0, "enqueued", JobState.SCHEDULED),
+        step(10, "leased", JobState.LEASED, 1),
+        step(20, "returned", JobState.SCHEDULED, 1),
+        step(40, "leased", JobState.LEASED, 2),
+        step(50, "succeeded", JobState.SUCCEEDED, 2),
+    ]
+    [only] = attempts(steps, Instant(50 * SECOND))
+    assert (only.waited, only.ran, only.outcome) == ((0.0, 800.0), (800.0, 200.0), "succeeded")

@@ -22,7 +22,6 @@ from tidelog_events.identity import is_generated
 from tidelog_events.instants import Instant, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Returned
 
 if TYPE_CHECKING:
     from tidelog_projections.read.queries import TransitionRow
@@ -141,7 +140,7 @@ def result_of(task: Any, job: JobRecord, history: Sequence[TransitionRow]) -> An
     result = new_result(task, job.job_id, payload if isinstance(payload, dict) else {})
     rows = [row for row in history if job.enqueue_sequence <= row.sequence <= job.sequence]
     leases = [row for row in rows if row.state is JobState.LEASED]
-    unstarted = {row.ordinal - 1 for row in rows if row.type == Returned.TYPE and row.worker_id is None}
+    unstarted = {row.ordinal - 1 for row in rows if row.is_unstarted}
     runs = [lease for lease in leases if lease.ordinal not in unstarted]
     errors = [_error(row.error, row.failure_detail) for row in rows if row.error]
     status = _STATUSES.get(

@@ -174,6 +174,10 @@ def attempts(history: Sequence[TransitionRow], now: Instant) -> list[AttemptBars
     found = []
     since = due = begin
     for transition, following in zip(history, [*history[1:], None], strict=True):
+        if following is not None and following.is_unstarted:
+            continue  # the job's wait goes on
+        if transition.is_unstarted and (transition.due_time or 0) <= transition.at:
+            continue
         if transition.state is JobState.LEASED:
             due, end = min(due, transition.at), now if following is None else following.at
             found.append(

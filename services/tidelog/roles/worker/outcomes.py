@@ -192,9 +192,9 @@ def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = N
     )
 
 
-def unstarted(grant: Grant) -> ReturnedOutcome:
-    """The worker releases a job whose handler has not begun. The job keeps its place."""
-    outcome = returned(grant)
+def unstarted(grant: Grant, *, due: Instant | None = None, reason: str | None = None) -> ReturnedOutcome:
+    """The worker releases a job whose handler has not begun. Without `due`, the job keeps its place."""
+    outcome = returned(grant, due=due, reason=reason)
     outcome.unstarted = True
     return outcome
 

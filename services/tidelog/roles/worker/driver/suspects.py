@@ -79,8 +79,7 @@ class Suspects:
             self._starts_at = min(at for _, at in self.waiting) + self._lease_seconds / 2
         else:
             self._leased.append(key)
-            returned = outcomes.returned(grant, due=self._next_due(grant, now), reason=_REASON)
-            returned.unstarted = True
+            returned = outcomes.unstarted(grant, due=self._next_due(grant, now), reason=_REASON)
             self._attempts.add(grant, sent_at, now, instead=returned)
 
     def advance(self, now: float, *, has_claims: bool, is_stopping: bool) -> list[tuple[Grant, float]]:
