@@ -21,6 +21,7 @@ from msgspec import DecodeError, msgpack
 
 from tidelog.app import App
 from tidelog.client.sending.inbox import Inbox
+from tidelog.log.command_headers import split_command
 from tidelog.log.port import Log, NewRecord
 from tidelog.roles.worker.driver.attempts import CANCEL_SECONDS
 from tidelog.roles.worker.driver.driver import WorkerHangs
@@ -83,7 +84,7 @@ def exit_if_hanging(lifeline: int, ended: Future[list[JobId]]) -> None:
     error = ended.exception()
     if isinstance(error, WorkerHangs):
         try:
-            if reports := [(report.queue, encode_command(report.command)) for report in error.reports]:
+            if reports := [(report.queue, split_command(report.command)[0]) for report in error.reports]:
                 with os.fdopen(lifeline, "wb", closefd=False) as parent:
                     parent.write(msgpack.encode(reports))
             threading.Timer(_EXIT_SECONDS, os._exit, [EXIT_RETIRED]).start()
