@@ -104,9 +104,10 @@ def is_generated(key: str) -> bool:
     return len(key) == _UUID_DIGITS and key == _with_check(key[:12], key[16:30])
 
 
-def generated_at(key: str) -> Instant | None:
-    """When a key was generated, by the clock of its generator. None for any other key."""
-    return Instant(int(key[:12], 16) * 1_000) if is_generated(key) else None
+def key_age(job_id: str, now: float) -> float:
+    """The seconds between the generation of a job's key and a Unix time. Infinite for any other key."""
+    key = job_id.partition("/")[2]
+    return abs(now - int(key[:12], 16) / 1_000) if is_generated(key) else float("inf")
 
 
 def _generated_key(now: Instant, digits: str) -> str:

@@ -13,20 +13,23 @@ from tests.providers.waiting import until
 from tidelog import (
     InvalidCommand,
     JobContext,
+    NewJob,
     ObserverContext,
     PayloadTooLarge,
     ProjectionBehind,
     ReplyTimeout,
     Signal,
+    WaitTimeout,
 )
+from tidelog.client.freshness import EnqueueCatchUp, LogEnds
 from tidelog.client.methods import reading
-from tidelog.client.sending import unconfirmed
+from tidelog.client.sending import dispatcher, unconfirmed
 from tidelog.core.rules import creation
 from tidelog.log.command_headers import CAN_WAIT
 from tidelog.log.port import LogUnavailable, TopicPartition
 from tidelog.roles.engine import intake
 from tidelog_events.codec import values_in
-from tidelog_events.identity import partition_of
+from tidelog_events.identity import key_age, partition_of
 from tidelog_events.jsontext import loads
 
 PARTITIONS = 2
@@ -112,6 +115,7 @@ def installed_schemas():
 def long_lead(monkeypatch):
     """A busy machine can take more than the default second from one line of a test to the next."""
     monkeypatch.setattr(unconfirmed, "_MAX_LEAD_SECONDS", HOUR)
+    monkeypatch.setattr(dispatcher, "_NEW_KEY_SECONDS", HOUR)
 
 
 @pytest.fixture
@@ -173,6 +177,32 @@ async def test_only_an_enqueue_that_no_state_can_refuse_goes_ahead(site):
         assert not any(task.done() for task in waiting)
     returned += await asyncio.gather(*waiting)
     assert await ids_of(client.jobs(wire_name="job")) == {*returned}
+
+
+async def test_a_job_waits_for_its_reply_if_its_key_is_too_old_for_others_to_look_for_it(site, monkeypatch):
+    job = NewJob("job", queue=NEAR)
+    await until(lambda: key_age(job.job_id, time.time()) > 0.01, BOUND)
+    monkeypatch.setattr(dispatcher, "_NEW_KEY_SECONDS", 0.01)
+    async with site.frozen():
+        with pytest.raises(ReplyTimeout):
+            await site.client.enqueue(job, timeout=0.3)
+
+
+async def test_a_read_looks_for_a_job_with_a_new_key_no_longer_than_its_timeout(site, monkeypatch):
+    monkeypatch.setattr("tidelog_projections.projection._NEW_SECONDS", HOUR)
+    job_id = NewJob("unsent").job_id
+    async with asyncio.timeout(BOUND):
+        assert await site.client.get(job_id, timeout=0.1) is None
+        with pytest.raises(WaitTimeout):
+            await site.client.wait(job_id, timeout=0.1)
+
+
+async def test_a_failure_of_the_log_is_not_blamed_on_the_engine():
+    async def ping(_):
+        raise LogUnavailable("The log refuses connections.")
+
+    with pytest.raises(LogUnavailable, match="refuses connections"):
+        await EnqueueCatchUp(None, LogEnds(ping), lambda: 1).of_all_clients(None, time.monotonic(), BOUND)
 
 
 async def test_the_first_enqueue_of_a_client_in_each_partition_waits(site):

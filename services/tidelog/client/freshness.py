@@ -125,14 +125,14 @@ class LogCatchUp:
         """
         projection = await self._open_tables()
         if since <= _shown_as_of[projection.address, self._topic, partition]:
-            return await projection.job(job_id)
+            return await projection.job(job_id, timeout=0)
         reached = self._reached.get(partition)
         job = await projection.job_as_is(job_id)
         if job is not None and job.state is JobState.SUCCEEDED:
             return job
         if await self._wait_for(projection, partition, since, timeout) != reached:
             job = await projection.job_as_is(job_id)
-        return job or await projection.job(job_id)
+        return job or await projection.job(job_id, timeout=0)
 
     async def wait(self, partition: Partition | None, since: float, timeout: float) -> None:
         """Wait until the tables show what the log had at the time `since`."""
@@ -196,6 +196,7 @@ class EnqueueCatchUp:
 
     async def _ping(self, partition: Partition, since: float, began: float, timeout: float) -> None:
         try:
-            await self._pings.end(partition, since, began + timeout)
-        except LogUnavailable as error:
+            async with asyncio.timeout(began + timeout - time.monotonic()):
+                await self._pings.end(partition, since)
+        except TimeoutError as error:
             raise EngineBehind(partition, timeout) from error

@@ -62,7 +62,8 @@ class Running(TestCase):
                     gone = tasks.echo.enqueue("gone")
                     raise KeyError
                 result = tasks.echo.enqueue("kept")
-                assert tasks.echo.get_result(result.id) == result
+                with mock.patch.object(backend, "_read", side_effect=AssertionError("it would wait in vain")):
+                    assert tasks.echo.get_result(result.id) == result
             assert finished(result).return_value == [["kept"], {}]
             self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
         assert len(list(app.sync_client().jobs(wire_name="orders.tasks.echo"))) == 2

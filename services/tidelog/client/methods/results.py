@@ -257,7 +257,7 @@ class ResultMethods(EnqueueMethods):
             ended = await model.wait_terminal(job_id, timeout=deadline - reads.seconds())
         if ended is not None:
             return ended
-        raise WaitTimeout(job_id, timeout, await model.job(job_id))
+        raise WaitTimeout(job_id, timeout, await model.job(job_id, timeout=0))
 
     @asynccontextmanager
     async def _decoding_late_job(self) -> AsyncIterator[None]:
