@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+from contextlib import closing
 
 import orjson
 from tests.cli.running import Installation
 from tests.cli.test_schedules import NEW_YEAR, put
 from tests.providers.waiting import wait_until
 
+from tidelog import App, Settings
 from tidelog.client.building.schedule import Schedule
+from tidelog_events.commands import Claim, Report, ReturnedOutcome
 
 LOG = "--from-log"
 FAMILY = ("naps/slow", "greetings/quick", "greetings/child")
@@ -116,3 +119,21 @@ def test_why_of_an_unknown_job(running: Installation) -> None:
     document = running.run("why", "default/never-there", "--json")
     assert document.exit_code == 1
     assert '"code":"unknown_job"' in document.stdout
+
+
+def test_a_missing_job_may_only_lack_its_engine(running: Installation) -> None:
+    assert "no engine has decided its enqueue yet" in running.run("job", "default/never-there").stderr
+    assert "until an engine decides it" in running.run("history", "default/never-there", LOG).stderr
+
+
+def test_the_history_tells_a_release_before_the_start_from_a_run(running: Installation) -> None:
+    settings = Settings(log=running.variables["TIDELOG_LOG"], postgres=running.variables["TIDELOG_POSTGRES"])
+    with closing(App(settings).sync_client()) as client:
+        job_id = client.enqueue("nobody", queue="held-ahead")
+        for attempt in (1, 2):
+            client.execute(Claim(worker_id="w", queue="held-ahead"))
+            release = ReturnedOutcome(job_id=job_id, attempt=attempt, unstarted=attempt == 1)
+            client.execute(Report(worker_id="w", outcomes=[release]))
+    for options in ((), (LOG,)):
+        shown = running.run("history", job_id, *options).stdout
+        assert (shown.count("returned"), shown.count("released before its handler began")) == (2, 1)

@@ -143,8 +143,9 @@ def job_not_found(job_id: JobId) -> CommandFailed:
     """The error for an id that Postgres does not have."""
     return CommandFailed(
         "NotFound",
-        f"There is no job {job_id!r}. It was never enqueued, or it was purged after it ended. To "
-        f"search the log: {suggest('history', job_id, from_log=True)}.",
+        f"There is no job {job_id!r}. It was never enqueued, no engine has decided its enqueue yet, or it "
+        f"was purged after it ended. `tidelog doctor` shows if an engine is behind. To search the log: "
+        f"{suggest('history', job_id, from_log=True)}.",
     )
 
 
@@ -242,7 +243,10 @@ async def _history_from_log(settings: Settings, job_id: JobId, *, as_json: bool)
     if found.unreadable:
         print_message(f"tidelog: {found.unreadable} records of {job_id} cannot be read and are not shown.")
     if not found.events:
-        raise CommandFailed("NotFound", f"The log has no events for job {job_id!r}.")
+        raise CommandFailed(
+            "NotFound",
+            f"The log has no events for job {job_id!r}. An enqueue has none until an engine decides it.",
+        )
     if as_json:
         print_json({"job_id": job_id, "transitions": [JsonBytes(event.text) for event in found.events]})
         return
@@ -271,6 +275,8 @@ def _detail(event: Mapping[str, Json]) -> str:
     """The most important fact of an event."""
     if cause := _text(event, "error") or _text(event, "terminal_cause") or _text(event, "reason"):
         return cause
+    if event.get("type") == "returned" and (event.get("unstarted") or not event.get("worker_id")):
+        return "released before its handler began"
     if event.get("type") == "signalled":
         return f"signal {_text(event, 'key')}"
     if name := _text(event, "name"):
