@@ -306,6 +306,6 @@ def _report_end(error: Exception, seconds: float) -> None:
         raise error
     logger.error(
         "%s. Restarting it in %g s. Its jobs run again when their leases expire, except those at their last "
-        "attempt, as Django's tasks are by default. To let these survive, set Retry(max_expiries=…).",
+        "attempt. To let these survive, set Retry(max_expiries=…).",
         *(error, seconds),
     )
