@@ -267,7 +267,7 @@ class Scenario:
         if self is SCENARIOS["long"] and tool == "absurd":
             return False
         if self.run is None:
-            return tool in {"tidelog", "tidelog-kafka", *STEPS_ONLY}
+            return tool in {"tidelog", "tidelog-kafka", "tidelog-kafka-unflushed", *STEPS_ONLY}
         if tool == "pgqueuer-unlimited":
             return isinstance(self.run, partial)  # a backlog, which the others run with ten slots
         if self.run is _crowd:

@@ -19,7 +19,7 @@ import tidelog
 from bench.budget import Meter, Usage
 from bench.figures import Figure, MeasureFailed
 from bench.restate_peer import running_restate
-from bench.tools import Setup, Tidelog, process, role
+from bench.tools import TOOLS, Setup, process, role
 from bench.workload import LENGTH, STEPS, WIDTH, add_one
 from tidelog import StrictContext
 
@@ -88,7 +88,7 @@ async def hundred_calls(ctx: StrictContext, number: int) -> int:
 async def _tidelog(setup: Setup, database: Any) -> AsyncIterator[Calls]:
     """With engine, projector and worker in their own processes."""
     worker = [sys.executable, *role("worker", "bench.workflows:app", "--concurrency", str(setup.slots))]
-    async with Tidelog.running(setup, database), process(worker), app.client() as client:
+    async with TOOLS[setup.tool].running(setup, database), process(worker), app.client() as client:
         yield _calls_of(client)
 
 
@@ -182,6 +182,7 @@ async def _work_for_absurd(dsn: str, slots: int) -> None:
 WORKFLOW_TOOLS: Final[Mapping[str, Callable[[Setup, Any], AbstractAsyncContextManager[Calls]]]] = {
     "tidelog": _tidelog,
     "tidelog-kafka": _tidelog,
+    "tidelog-kafka-unflushed": _tidelog,
     "tidelog-inside": _tidelog_inside,
     "restate": _restate,
     "dbos": _dbos,
