@@ -182,7 +182,7 @@ def main(
     ]
     if before is not None:
         python = install(before) / "venv/bin/python"
-        ours = [name for name in tools if name in {"tidelog", "tidelog-kafka", "tidelog-inside"}]
+        ours = [name for name in tools if name.startswith("tidelog")]
         entrants += [_Entrant(f"{tool} {before}", tool, python) for tool in ours or ["tidelog"]]
     scenarios = list(map(str, scenario or ())) or [name for name in SCENARIOS if name != "crowd"]
     found: dict[str, list[Values]] = {entrant.title: [] for entrant in entrants}

@@ -283,13 +283,15 @@ class TidelogKafkaUnflushed(TidelogKafka):
         from aiokafka.admin import AIOKafkaAdminClient
         from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 
-        from tidelog.log.kafka.topic_configs import FLUSH, topic_configs
+        from tidelog.log.kafka import topic_configs as kafka
         from tidelog.log.topics import Topics
 
+        if not hasattr(kafka, "FLUSH"):  # releases before 0.12.0 never flush
+            return
         resources = []
         for spec in Topics(Path(setup.folder).name).specs():
-            configs = topic_configs(spec, factor=1, min_insync=1)
-            del configs[FLUSH]
+            configs = kafka.topic_configs(spec, factor=1, min_insync=1)
+            del configs[kafka.FLUSH]
             resources.append(ConfigResource(ConfigResourceType.TOPIC, spec.name, configs))
         admin = AIOKafkaAdminClient(bootstrap_servers=setup.kafka)
         await admin.start()
