@@ -41,7 +41,7 @@ class Table:
         await asyncio.sleep(0)
         return self
 
-    async def job(self, job_id: JobId) -> JobRecord | None:
+    async def job(self, job_id: JobId, **_: float) -> JobRecord | None:
         return self.engine.jobs.get(job_id) if self.caught_up.is_set() else None
 
     async def wait_for(self, partition: Partition, sequence: Sequence, *, timeout: float) -> bool:
