@@ -1,9 +1,12 @@
 """An application with an event loop of its own waits for jobs in a `SyncHarness`."""
 
 import asyncio
+import gc
+import inspect
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -12,6 +15,7 @@ from fastapi.testclient import TestClient
 
 from tidelog import App, JobContext, Retry
 from tidelog.testing import SyncHarness
+from tidelog.testing.caller import CallerThread
 
 app = App()
 eager_or_not = pytest.mark.parametrize("eager", [False, True], ids=["lazy", "eager"])
@@ -125,3 +129,20 @@ def test_a_handler_may_block_its_loop_while_another_loop_enqueues():
 
     with ThreadPoolExecutor(1) as pool, SyncHarness(app, raise_failures=True) as h:
         assert h.result(h.call(block.job())) == 1
+
+
+def test_a_call_that_is_cancelled_before_it_begins_is_closed():
+    caller, may_go_on, never_begun = CallerThread(), threading.Event(), asyncio.sleep(0)
+
+    async def cancel_it():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await caller.host(never_begun)
+
+    caller.loop.call_soon_threadsafe(may_go_on.wait)
+    run(cancel_it())
+    may_go_on.set()
+    caller.wait(asyncio.sleep(0))
+    caller.close(60)
+    gc.collect()
+    assert inspect.getcoroutinestate(never_begun) == inspect.CORO_CLOSED  # or Python would warn

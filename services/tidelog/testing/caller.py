@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future, wait
 from queue import SimpleQueue
@@ -79,12 +80,15 @@ class CallerThread(Executor):
         outcome.set_running_or_notify_cancel()
 
         async def run() -> None:
+            if_never_begun.detach()
             try:
                 outcome.set_result(await coroutine)
             except BaseException as error:  # noqa: BLE001  a handler's `SystemExit` would end the loop
                 outcome.set_exception(error)
 
-        return asyncio.run_coroutine_threadsafe(run(), self.loop), outcome
+        running = run()
+        if_never_begun = weakref.finalize(running, coroutine.close)  # a cancel may come first
+        return asyncio.run_coroutine_threadsafe(running, self.loop), outcome
 
     def take(self, attempt: VirtualAttempt, work: Work) -> bool:
         """Run a plain handler. False if the thread does not wait for the harness, or is occupied."""
