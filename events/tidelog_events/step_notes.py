@@ -35,7 +35,8 @@ class StepNote(Message, omit_defaults=True):
 
     Attributes:
         race: the innermost race to which it belongs.
-        age: the microseconds since it began, or since the newest try of a step began.
+        age: the microseconds since it began, or since the newest try of a step began. A step whose record
+            does not wait for the engine has none, because that record is decided at an unknown later time.
         ran: the microseconds that this try has taken.
         number: the number of that try, unless it is the first.
         error: why a step has failed that will be tried again. An empty string withdraws the error.

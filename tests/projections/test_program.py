@@ -147,6 +147,33 @@ async def test_each_operation_has_one_row_from_its_start_to_its_end(shown, is_en
         assert await shown.rows(h) == [*DECIDED, "nap sleep done 5s", "approval signal done 100s"]
 
 
+async def test_steps_that_the_engine_decides_together_keep_their_order(shown):
+    app = App()
+
+    @app.job("chain")
+    async def chain(ctx: StrictContext) -> None:
+        for name, seconds in (("short", 1), ("longer", 3), ("middle", 2)):
+            await ctx.step(name, work, seconds)
+        await ctx.step("longest", work, 5)
+
+    def as_a_chain(event):
+        if not isinstance(event, StepRecorded):
+            return event
+        notes = event.notes if event.name == "longest" else (replace(event.notes[0], age=None),)
+        return replace(event, at=ended_at, notes=notes)
+
+    async with Harness(app) as h:
+        await h.enqueue("chain", key="job")
+        await h.advance(11)
+        shown.change, ended_at = as_a_chain, h.job(JOB).terminal_at
+        assert await shown.rows(h) == [
+            "short step done 1s",
+            "longer step done 3s",
+            "middle step done 2s",
+            "longest step done 5s",
+        ]
+
+
 async def test_the_records_of_an_earlier_release_show_what_is_known(shown):
     shown.change = as_by_release_0_5
     async with Harness(order_app()) as h:

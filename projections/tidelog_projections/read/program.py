@@ -133,6 +133,7 @@ def program(
             _add_losers(each, found)
     for note in noted.values():
         _add_note(found.setdefault(note.name, JobOperation(note.name)), note)
+    _follow_lone_steps(found, noted)
     _add_waits(job, found)
     # Only all of them together show where each operation stands.
     starts = sorted(_start(each, now) for each in found.values() if each.began or each.kind != Kind.SIGNAL)
@@ -219,6 +220,21 @@ def _add_note(each: JobOperation, note: StoredNote) -> None:
         each.tries = note.number - 1
     if note.is_lost:
         each.state = State.LOST
+
+
+def _follow_lone_steps(found: dict[str, JobOperation], noted: dict[str, StoredNote]) -> None:
+    """Let nothing begin before the record of a step that went ahead of it.
+
+    Such a record gets its time when the handler has moved on. But nothing else was open beside its step.
+    """
+    earliest = Instant(0)
+    for each in found.values():
+        if each.began and each.state is not State.LOST:
+            each.began = max(each.began, earliest)
+        note = noted.get(each.name)
+        if each.result and note and note.began is None and note.ran is not None:
+            each.began = each.last_began = max(Instant(each.result.at - note.ran), earliest)
+            earliest = each.result.at
 
 
 def _add_waits(job: JobRecord, found: dict[str, JobOperation]) -> None:

@@ -41,6 +41,12 @@ class Notes:
             del self._unsent[note.name]
         return notes
 
+    def take_alone(self, name: str) -> tuple[StepNote, ...]:
+        """As `take`, for a record that goes ahead. Its note says so by having no age: see `StepNote`."""
+        self._unsent.setdefault(name, (StepNote(name=name, kind=OperationKind.STEP, ran=0), None))
+        own, *others = self.take(name)
+        return own if own.number else replace(own, age=None), *others
+
     def for_heartbeat(self) -> tuple[StepNote, ...]:
         """Say what has begun, from any thread. A heartbeat may overtake a record, so it has no results."""
         notes = self._fitting(list(self._unsent.values()))

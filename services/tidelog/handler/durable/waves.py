@@ -73,7 +73,7 @@ class Waves:
     async def record_alone(self, unsent: UnsentStep, step: str | None) -> None:
         """As `record`, for a value beside which nothing else is open. It goes ahead if it is sure to fit."""
         if self.lead.may_grow and self._room.is_ample:
-            unsent.notes = self._notes.take(step or unsent.known.name)
+            unsent.notes = self._notes.take_alone(step or unsent.known.name)
             if await self.lead.extend(unsent):
                 return
         await self._record_in_wave(_ReadyStep(unsent, step, lambda: True))
