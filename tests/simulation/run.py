@@ -131,6 +131,8 @@ class _Run(logging.Handler):
             "tidelog.handler.durable.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
             "tidelog.handler.durable.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
             "tidelog.handler.durable.room:_SPARE_PLACES": 1_000 - setup.linger,
+            # The two hours for which a suspect without a handler is returned are longer than a run.
+            "tidelog.roles.worker.runner.endings:_SUSPECT_RETURNS": 2,
             **{
                 f"tidelog.core.state.{name}:MIN_STALE": setup.min_stale
                 for name in ("queue", "timers", "turns")
