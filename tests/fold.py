@@ -117,6 +117,8 @@ class Folded:
     order_position: Sequence | None
     deadline: Instant | None
     cancel_at_deadline: bool
+    continue_on_failure: bool
+    debounce_until: Instant | None
     enqueued_at: Instant
     updated_at: Instant
     partition: Partition
@@ -178,6 +180,8 @@ class Folded:
             order_position=None,
             deadline=birth.deadline,
             cancel_at_deadline=birth.cancel_at_deadline,
+            continue_on_failure=birth.continue_on_failure,
+            debounce_until=birth.debounce_until,
             enqueued_at=birth.at,
             updated_at=birth.at,
             partition=birth.partition,

@@ -75,6 +75,7 @@ class JobSpec(Message):
     order_key: ControlKeyField | None = None
     deadline: TimeField | None = None
     cancel_at_deadline: bool = False
+    continue_on_failure: bool = False
 
 
 _REQUIRED_FIELDS: Final = ("payload", "tags", "retry", "trace_context", "workflow_id", "schedule_id")
@@ -85,6 +86,7 @@ LATER_FIELDS: Final = frozenset(
         *_OPTIONAL_FIELDS,
         "pinned_retry",
         "order_position",
+        "debounce_until",
         "signal",
         "batch",
         "member_of",
@@ -131,6 +133,21 @@ class SignalSpec(Message):
 
     key: ControlKeyField | None = None
     timeout_seconds: Annotated[Micros, seconds(positive=True)] | None = None
+
+
+class DebounceSpec(Message):
+    """A job replaces the waiting one with its type and `key`, and is due after `quiet_seconds`.
+
+    It is due at the latest `at_most_seconds` after the first of the changes that no run has begun with.
+    """
+
+    key: ControlKeyField
+    quiet_seconds: Annotated[Micros, seconds()]
+    at_most_seconds: Annotated[Micros, seconds()]
+
+    def unique_key(self, wire_name: str) -> str:
+        """It has the job type, so that no job replaces the change of another type."""
+        return f"{wire_name}:{self.key}"
 
 
 class JobSignal(SignalSpec):
@@ -187,3 +204,6 @@ class ScheduleSpec(Message):
     priority: PriorityField = DEFAULT_PRIORITY
     expires_in: ExpiresInField | None = None
     cancel_at_deadline: bool = False
+    concurrency_key: ControlKeyField | None = None
+    order_key: ControlKeyField | None = None
+    continue_on_failure: bool = False

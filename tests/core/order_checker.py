@@ -39,6 +39,8 @@ def check_event(job: Folded, event: JobEvent, jobs: Collection[Folded], *, must_
 
 def check_after_timers(job: Folded, now: Instant) -> None:
     assert job.state is JobState.LEASED or job.state.is_terminal or not is_overdue(job, now), "it is overdue"
+    stops_key = job.state.is_terminal and job.order_position is not None
+    assert not (stops_key and job.continue_on_failure), "its key continues"
 
 
 def is_overdue(job: Folded, at: Instant) -> bool:

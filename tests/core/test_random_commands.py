@@ -267,6 +267,7 @@ class JobMachine(TwinMachine):
                 "deadline": None if seconds is None else format_instant(Instant(self.now + seconds * SECOND)),
                 "unique_key": data.draw(UNIQUE_KEYS),
                 "priority": data.draw(PRIORITIES),
+                "continue_on_failure": data.draw(st.booleans()),
             }
             self.command(playing.enqueue(job_id, retry=retry, **fields))
 

@@ -100,6 +100,8 @@ def test_a_record_has_every_field() -> None:
         "order_position": None,
         "deadline": None,
         "cancel_at_deadline": False,
+        "continue_on_failure": False,
+        "debounce_until": None,
         "signal": None,
         "batch": None,
         "member_of": None,

@@ -55,6 +55,7 @@ JOB_FIELDS = {
     "order_key": "account",
     "deadline": "2036-01-01T00:00:00Z",
     "cancel_at_deadline": True,
+    "continue_on_failure": True,
 }
 """A value other than the default for each field of `JobSpec`. A new field needs one."""
 

@@ -101,7 +101,7 @@ class JobDiagnostics:
         holders: the running jobs whose leases expire first, at most `MAX_HOLDERS`.
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
-        replaced: an older job with its unique key that runs an attempt or its undos, if it is scheduled.
+        replaced: an older job with its unique key that holds it back, if it is scheduled.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: the hanging handlers of the queue, if the job is scheduled.
         operations: its steps, waits, calls and races, unless it has succeeded. Nothing is decrypted.
@@ -164,7 +164,7 @@ _REPLACED: Final = """
 SELECT job_id FROM (
     SELECT job_id, state, cancel_requested, terminal_at, caller FROM tidelog.jobs
     WHERE queue = $1 AND unique_key = $2 AND enqueue_sequence < $3 ORDER BY enqueue_sequence DESC LIMIT 1000
-) AS older WHERE terminal_at IS NULL AND (state = 'Leased' OR cancel_requested)
+) AS older WHERE terminal_at IS NULL AND (state = 'Leased' OR cancel_requested OR $5)
     AND coalesce((caller ->> 'depth')::integer, 0) >= $4 LIMIT 1
 """
 _HOLDERS: Final = (
@@ -218,8 +218,9 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         operations = program(job, await job_steps(connection, job.job_id), notes, now)
     replaced = None
     if job.state is JobState.SCHEDULED and job.unique_key is not None:
+        is_debounced = job.debounce_until is not None
         replaced = await connection.fetchval(
-            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller)
+            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller), is_debounced
         )
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()

@@ -191,7 +191,8 @@ def _refusal(caller: Caller, enqueue: Enqueue) -> str | None:
     if (enqueue.target_queue, enqueue.order_key) in caller.order_keys:
         return (
             f"the child would wait forever for the order key {enqueue.order_key!r} in the queue "
-            f"{enqueue.target_queue}, which this job or one of its callers holds. Leave the key out"
+            f"{enqueue.target_queue}, which this job or one of its callers holds. Leave the key out, "
+            "or pass order_key=False if the job type declares it"
         )
     return None
 

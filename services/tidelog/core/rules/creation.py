@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from tidelog.core.decision import Decision
 from tidelog.core.rules.batches import may_join
 from tidelog.core.rules.dependencies import has_line, resolve_dependents
-from tidelog.core.rules.unique import replace_waiting
+from tidelog.core.rules.unique import debounced, replace_waiting
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import GATES, PARENTS, ParentStates
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
@@ -60,8 +60,13 @@ def create_job(
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
+    debounce_until = None
+    if command.debounce is not None:
+        command, debounce_until = debounced(decision, command, command.debounce)
     due_time = decision.now if command.due_time is None else command.due_time
     deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if debounce_until is not None:  # after the deadline, which must not count from a time in the past
+        due_time = min(due_time, debounce_until)
 
     # A job that can never run is created as Cancelled, and takes no unique key.
     has_gates = bool(parents) or command.signal is not None or command.batch
@@ -78,6 +83,7 @@ def create_job(
     event = _event_of(decision, command, job_id, due_time, deadline)
     event.worker_id = worker_id
     event.caller = caller
+    event.debounce_until = debounce_until
     event.replaces_half_done = takes_key and command.on_conflict is OnConflict.REPLACE_HALF_DONE
     if cause is not None:
         event.state = JobState.CANCELLED

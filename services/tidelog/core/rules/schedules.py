@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
+from tidelog.core.rules.dependencies import has_line
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
 from tidelog.core.state.schedule_index import trigger_job_id
 from tidelog_events.bounds import MAX_LISTED_SKIPS
@@ -181,6 +182,11 @@ def _create_job(
 ) -> None:
     deadline = None if schedule.expires_in is None else later(due_time, schedule.expires_in)
     is_overdue = deadline is not None and deadline <= decision.now
+    state = JobState.SCHEDULED
+    if is_overdue:
+        state = JobState.CANCELLED
+    elif schedule.order_key is not None and has_line(decision.state, schedule.queue, schedule.order_key):
+        state = JobState.AWAITING_PARENT
     decision.emit(
         derive(
             Enqueued,
@@ -189,7 +195,7 @@ def _create_job(
             actor=actor,
             job_id=job_id,
             ordinal=0,
-            state=JobState.CANCELLED if is_overdue else JobState.SCHEDULED,
+            state=state,
             deadline=deadline,
             attempt=0,
             due_time=due_time,

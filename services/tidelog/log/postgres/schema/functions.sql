@@ -896,7 +896,9 @@ CREATE OR REPLACE FUNCTION tidelog.enqueue(
     order_key text DEFAULT NULL,
     expires_in double precision DEFAULT NULL,
     deadline timestamptz DEFAULT NULL,
-    cancel_at_deadline boolean DEFAULT false
+    cancel_at_deadline boolean DEFAULT false,
+    continue_on_failure boolean DEFAULT false,
+    debounce json DEFAULT NULL
 ) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
@@ -916,7 +918,7 @@ BEGIN
     -- First, because the other checks take time for each byte, and their messages quote values.
     bytes := octet_length(concat(
         wire_name, enqueue.queue, enqueue.key, parents, mode, tags, delays, trace_context, workflow_id, actor,
-        command_id, enqueue.prefix, concurrency_key, unique_key, on_conflict, signal, member_of, order_key
+        command_id, enqueue.prefix, concurrency_key, unique_key, on_conflict, signal, member_of, order_key, debounce
     ));
     IF bytes > max_bytes THEN
         problem := format('its arguments have %s bytes; at most %s are allowed', bytes, max_bytes);
@@ -1016,6 +1018,21 @@ BEGIN
         WHEN deadline NOT BETWEEN '0001-01-01Z' AND '9999-12-31 23:59:59.999999Z' THEN
             format('deadline is %s; it must be in the years 1 to 9999', deadline)
         WHEN expires_in IS NOT NULL AND deadline IS NOT NULL THEN 'expires_in cannot be combined with a deadline'
+        WHEN debounce IS NULL THEN NULL
+        WHEN CASE WHEN json_typeof(debounce) = 'object' THEN
+            debounce::jsonb - '{key,quiet_seconds,at_most_seconds}'::text[] = '{}' AND jsonb_path_match(
+                debounce::jsonb,
+                '$.key.type() == "string" && 0 <= $.quiet_seconds && $.quiet_seconds <= $.at_most_seconds'
+                ' && $.at_most_seconds <= 1e9 && $.quiet_seconds.type() == "number" && $.at_most_seconds.type() == "number"'
+            )
+        END IS NOT TRUE THEN
+            'debounce must be an object such as {"key": "42", "quiet_seconds": 15, "at_most_seconds": 900}'
+        WHEN length(debounce ->> 'key') NOT BETWEEN 1 AND 254 - length(wire_name)
+            OR debounce ->> 'key' ~ '[\u0001-\u001f\u007f-\u009f]'
+        THEN format('the key of the debounce must have 1 to %s characters, without control characters', 254 - length(wire_name))
+        WHEN num_nonnulls(unique_key, order_key, due_time, signal, member_of) > 0 OR parents <> '{}' OR batch
+            OR on_conflict <> 'Reject'
+        THEN 'debounce cannot be combined with unique_key, on_conflict, order_key, due_time, parents, signal, batch or member_of'
     END;
     IF problem IS NOT NULL THEN
         RAISE EXCEPTION 'the job cannot be enqueued: %', problem USING ERRCODE = 'invalid_parameter_value';
@@ -1036,7 +1053,7 @@ BEGIN
         % (SELECT count(*) FROM partitions q WHERE q.topic_id = topic);
 
     -- The command may wait for long: for the commit, in an outbox, or for an engine.
-    IF expires_in IS NOT NULL AND due_time IS NULL THEN
+    IF expires_in IS NOT NULL AND due_time IS NULL AND debounce IS NULL THEN
         deadline := clock_timestamp() + expires_in * interval '1 second';
         expires_in := NULL;
     END IF;
@@ -1060,6 +1077,7 @@ BEGIN
             CASE WHEN batch THEN ',"batch":true' END, ',"member_of":' || to_json(member_of),
             ',"order_key":' || to_json(order_key), ',"expires_in":' || to_json(expires_in),
             CASE WHEN cancel_at_deadline THEN ',"cancel_at_deadline":true' END,
+            CASE WHEN continue_on_failure THEN ',"continue_on_failure":true' END, ',"debounce":' || debounce,
             ',"deadline":"' || to_char(deadline AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') || '"', '}'
         ), 'UTF8');
     bytes := octet_length(command) + octet_length(enqueue.queue);

@@ -1,0 +1,2 @@
+-- Compatible with version 21.
+-- `tidelog.enqueue` takes `continue_on_failure` and `debounce`.
