@@ -92,6 +92,7 @@ nav:
           - how-to/order-and-deadlines.md
           - how-to/queues.md
       - Connect your application:
+          - how-to/job-types.md
           - how-to/django.md
           - how-to/web-applications.md
           - how-to/in-process.md
@@ -149,6 +150,7 @@ nav:
           - contract/dependencies.md
           - contract/schedules.md
       - For Python:
+          - contract/job-types.md
           - contract/client.md
           - contract/handlers.md
           - contract/chunks.md

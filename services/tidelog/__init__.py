@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tidelog.app import App
     from tidelog.client.batch import Batch
+    from tidelog.client.building.debounce import Debounce
     from tidelog.client.building.job_request import JobRequest
     from tidelog.client.building.newjob import NewJob, Signal
     from tidelog.client.building.schedule import Schedule
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
     from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
     from tidelog.handler.durable.tries import Step
     from tidelog.handler.failure import CancelJob, GiveUp, TryAgain
+    from tidelog.handler.job_types import JobType, job_type
     from tidelog.handler.recurrence import daily, every, monthly, weekly
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.handler.strict_context import StrictContext
@@ -109,6 +111,7 @@ __all__ = [
     "ClientClosed",
     "CommandRefused",
     "Conflict",
+    "Debounce",
     "DefinitionError",
     "DependencyMode",
     "Duplicate",
@@ -133,6 +136,7 @@ __all__ = [
     "JobStep",
     "JobSummary",
     "JobTransition",
+    "JobType",
     "NewJob",
     "NoProjection",
     "NotCancellable",
@@ -196,6 +200,7 @@ __all__ = [
     "daily",
     "every",
     "health",
+    "job_type",
     "monthly",
     "returning",
     "running",
@@ -211,6 +216,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.lists.bulk_actions",
     "tidelog.client.lists.job_query",
     "tidelog.client.building.newjob",
+    "tidelog.client.building.debounce",
     "tidelog.client.building.schedule",
     "tidelog.client.sync",
     "tidelog.client.building.workflow",
@@ -226,6 +232,7 @@ _PUBLIC_MODULES = (
     "tidelog.explain.why.timeline",
     "tidelog.handler.context",
     "tidelog.handler.definitions",
+    "tidelog.handler.job_types",
     "tidelog.handler.signature",
     "tidelog.handler.topics",
     "tidelog.topics.source_record",

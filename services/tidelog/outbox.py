@@ -11,13 +11,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
 
+from tidelog.client.building.catalog import Catalog, catalog_of_process
 from tidelog.client.building.enqueue_hooks import tags_from
-from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import JobOptions, NewJob, new_job
+from tidelog.client.building.job_request import JobRequest, request_of
+from tidelog.client.building.newjob import JobOptions, NewJob, declared_job, new_job, with_store
+from tidelog.client.invalid import InvalidCommand
 from tidelog.client.sending.encoding import encrypted_for_outbox, stored_for_outbox
 from tidelog.encryption import Encryption
+from tidelog.handler.context import catalog_of_running_job
 from tidelog.values.codec import payload_reference
 from tidelog.values.reference import Reference
 from tidelog_events.jsontext import dumps
@@ -26,6 +29,7 @@ from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_projections.tables.large_values import INSERT
 
 if TYPE_CHECKING:
+    from tidelog.app import App
     from tidelog.settings import Settings
 
 _MAY_STORE: Final = (
@@ -84,6 +88,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
+    app: App | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -96,6 +101,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
+    app: App | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -107,6 +113,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
+    app: App | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -117,21 +124,51 @@ def enqueue(
 
     Args:
         connection: a connection of asyncpg, psycopg or Django, or a connection or session of SQLAlchemy.
-        job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
+        job: what `handler.job(...)` returned, a `NewJob`, or a wire name, which means its declaration.
         payload: any JSON value. Only with a wire name.
+        app: the application whose job types, enqueue hooks and encryption apply. By default that of the
+            job's handler, or else that of the process.
         prefix: `TIDELOG_PREFIX`. Only needed if several installations use the database.
-        encryption: `app.encryption`, which is the default for what `handler.job(...)` returned. Without it
-            the payload is plain. A data key is created outside of the transaction, on its own connection.
+        encryption: replaces the application's. A data key is created outside of the transaction, on its own
+            connection.
         options: the options of `NewJob`, as for `client.enqueue`.
 
     Raises:
-        InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job is malformed.
+        InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job is malformed, or its
+            application is ambiguous.
         KeyStoreUnavailable: the data key cannot be read or created.
         StoreUnavailable: a large payload cannot be stored.
         ValueError: the options contradict each other, or a time has no time zone.
     """
-    new = new_job(job, payload, options).tagged(tags_from(getattr(job, "enqueue_hooks", ())))
-    encryption = encryption or getattr(job, "encryption", None)
+    if not isinstance(job, NewJob | str):
+        request_of(job, payload)  # explains what else was passed
+    catalog = _catalog_of(job, encryption) if app is None else app.registry.catalog
+    if isinstance(job, NewJob):
+        new = declared_job(new_job(job, payload, options), catalog)
+    else:
+        new = new_job(with_store(catalog.request(job, payload), catalog.store_settings), None, options)
+    new = new.tagged(tags_from(catalog.enqueue_hooks))
+    return _write(connection, new, prefix, encryption or catalog.encryption or new.encryption)
+
+
+def _catalog_of(job: JobRequest | NewJob | str, encryption: Encryption | None) -> Catalog:
+    """The application of a job, if the caller has named none. Raises `InvalidCommand` if it is ambiguous."""
+    if not isinstance(job, str) and job.enqueue_hooks is not None:
+        return Catalog(job.encryption, job.store_settings, list(job.enqueue_hooks))
+    wire_name = job if isinstance(job, str) else job.wire_name
+    if (catalog := catalog_of_running_job() or catalog_of_process(wire_name, encryption)) is None:
+        raise InvalidCommand(
+            "app",
+            "this process has several applications with different job types, enqueue hooks or encryption, "
+            f"and the job {wire_name!r} may belong to any of them. Pass app=…",
+        )
+    return catalog
+
+
+def _write(
+    connection: Any, new: NewJob, prefix: str | None, encryption: Encryption | None = None
+) -> str | Awaitable[str]:
+    """Encrypt a job, store its large payload, and write it. Returns its id, or an awaitable of the id."""
     if not new.is_encrypted and (encryption is not None or new.needs_encryption):
         if _is_async(connection) and encryption is not None and new.data_key is not None:
             return _enqueue_after(partial(encrypted_for_outbox, encryption, new), connection, prefix)
@@ -160,7 +197,7 @@ async def _enqueue_large(connection: AsyncConnection, job: NewJob, settings: Set
         await _execute(connection, INSERT, arguments)
     else:
         job = await asyncio.to_thread(stored_for_outbox, settings, job)
-    return await enqueue(connection, job, prefix=settings.prefix)
+    return await cast("Awaitable[str]", _write(connection, job, settings.prefix))
 
 
 def _with_reference(job: NewJob) -> tuple[NewJob, dict[str, object]]:
@@ -241,7 +278,7 @@ async def _enqueue_after(
     prepare: Callable[[], NewJob], connection: AsyncConnection, prefix: str | None
 ) -> str:
     """Enqueue a job that needs a blocking call for its data key first."""
-    return await enqueue(connection, await asyncio.to_thread(prepare), prefix=prefix)
+    return await cast("Awaitable[str]", _write(connection, await asyncio.to_thread(prepare), prefix))
 
 
 async def _finish(execution: Awaitable[object], job_id: str) -> str:

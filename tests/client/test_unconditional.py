@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.client.core_engine import TOPICS
 
-from tidelog import App, NewJob, Retry, Settings, Signal, TidelogError
+from tidelog import App, Debounce, NewJob, Retry, Settings, Signal, TidelogError
 from tidelog.client.building.newjob import JobOptions
 from tidelog.client.client import Client
 from tidelog.client.sending import unconfirmed
@@ -38,6 +38,8 @@ ODD_OPTIONS = {
     "signal": [Signal(), *(Signal(text) for text in TEXTS), *(Signal("a", each) for each in SECONDS)],
     "concurrency_key": TEXTS,
     "order_key": TEXTS,
+    "continue_on_failure": [True, False],
+    "debounce": [False, Debounce("a", quiet=1, at_most=2)],
     "unique_key": ["a"],
     "on_conflict": ["reject", "replace"],
     "parents": [[], ["default/missing"]],

@@ -57,6 +57,38 @@ def test_tasks_handlers_and_the_outbox_have_the_safe_rules(tmp_path, settings):
     assert printed.split() == ["1", "3", "DeadLettered", "refused"]
 
 
+BY_NAME = """
+import django, sys
+django.setup()
+from unittest.mock import Mock
+from tidelog import outbox
+
+assert "orders.jobs" not in sys.modules
+connection = Mock(["execute"])
+print(outbox.enqueue(connection, "ship", {"address": "Elm Street"}).partition("/")[0])
+outbox.enqueue(connection, "foreign", {"address": "Elm Street"})
+print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_args_list])
+"""
+JOBS = """
+import tidelog.django.project  # it has an App too
+from tidelog import App
+from tidelog.encryption import Encryption, Keys
+
+app = App(encryption=Encryption(Keys({"1": bytes(32)})))
+
+@app.job("ship", queue="shipping")
+def ship(address: str): ...
+"""
+
+
+def test_a_name_finds_its_declaration_and_encryption_in_a_module_that_is_not_imported_yet(tmp_path):
+    project = project_with(tmp_path)
+    project.write("orders/tasks.py", "")
+    project.write("orders/jobs.py", JOBS)
+    project.write("script.py", BY_NAME)
+    assert project.run("python script.py").splitlines() == ["shipping", "[False, False]"]
+
+
 @pytest.mark.parametrize(
     "edition", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (3, "2", True))]
 )

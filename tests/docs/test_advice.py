@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, timedelta
 from pathlib import Path
 from textwrap import indent
 from types import ModuleType
@@ -117,24 +117,6 @@ def test_a_wrapper_saves_a_row_before_its_job_runs() -> None:
         new = NewJob(read_row.job())
         rows[new.job_id] = "pending"
         h.assert_output(app.sync_client().enqueue(new), "pending")
-
-
-def test_a_key_with_the_period_runs_while_changes_keep_a_debounced_job_waiting() -> None:
-    app, runs = App(), []
-
-    @app.job("reindex")
-    def reindex(recipe: str) -> None:
-        runs.append(recipe)
-
-    with SyncHarness(app) as h:
-        for _ in range(30):
-            h.enqueue(reindex.job("debounced"), unique_key="index-42", on_conflict="replace", delay=5)
-            end = (int(h.now.timestamp()) // 10 + 1) * 10
-            h.enqueue(
-                reindex.job("by period"), key=f"index-42-{end}", due=datetime.fromtimestamp(end + 1, UTC)
-            )
-            h.advance(2)
-    assert runs == ["by period"] * 5
 
 
 @pytest.mark.parametrize(

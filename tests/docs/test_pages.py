@@ -19,7 +19,11 @@ from tests.providers.waiting import wait_until
 
 from tidelog import App
 
-ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md", "topics.md"}]
+ON_KAFKA = [
+    page
+    for page in PAGES
+    if page.name in {"kafka.md", "other-languages.md", "topics.md", "job-types.md"} and blocks_of(page)
+]
 """Pages that need a Kafka broker."""
 
 AGENTS = MANUAL / "docs" / "how-to" / "agents.md"
@@ -154,7 +158,7 @@ def page_on_kafka(
         "TIDELOG_PREFIX": prefix,
         "TIDELOG_PARTITIONS": "2",
     }
-    words = {f"localhost:{port}": kafka.address for port in (9092, 19092)}
+    words = {f"localhost:{port}": kafka.address for port in (9092, 19092)} | own_database(dsn)
     words |= {f"tidelog.{topic}": f"{prefix}.{topic}" for topic in ("commands", "replies", "transitions")}
     return Page(folder, dsn, monkeypatch, settings, words)
 

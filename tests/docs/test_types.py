@@ -59,7 +59,9 @@ def save_programs(page: Path, package: Path) -> dict[Path, Block]:
         source = block.source
         if own_modules:
             source = re.sub(rf"(?m)^( *from) ({own_modules})\b", rf"\1 {package.name}.\2", source)
-            source = re.sub(rf"(?m)^( *)import ({own_modules})$", rf"\1from {package.name} import \2", source)
+            source = re.sub(
+                rf"(?m)^( *)import ({own_modules})\b(?!\.)", rf"\1from {package.name} import \2", source
+            )
         is_importable = last_versions.get(block.title) is block
         file = package / (block.title if is_importable else f"line_{block.line}.py")
         file.parent.mkdir(parents=True, exist_ok=True)

@@ -302,7 +302,60 @@ def settings() -> float:
     return Settings().remember
 """
 
-PROGRAMS = {"calls": CALLS, "earlier_annotations": EARLIER_ANNOTATIONS, "declarations": DECLARATIONS}
+SHARED_TYPES = """
+from typing import Any, assert_type
+
+from tidelog import App, Client, JobContext, StrictContext, job_type
+
+app = App()
+
+@job_type("typed.price", queue="prices", concurrency_key="{tenant}")
+def price(tenant: str, copies: int = 1) -> int:
+    raise NotImplementedError
+
+@job_type("typed.greet")
+async def greet(name: str) -> str:
+    raise NotImplementedError
+
+@app.handle(price)
+async def find_price(ctx: JobContext, tenant: str, copies: int = 1) -> int:
+    return copies
+
+@app.handle(greet)
+def say_hello(ctx: StrictContext, name: str) -> str:
+    return name
+
+async def produce(client: Client, ctx: StrictContext) -> None:
+    assert_type(await client.call(price.job("acme", copies=2)), int)
+    assert_type(await client.call(greet.job("Ann"), concurrency_key=False), str)
+    assert_type(await client.result("prices/a", price), int)
+    assert_type(await ctx.call("price", price.job("acme")), int)
+    price.job(7)  # type: ignore[arg-type]
+    price.job("acme", copys=2)  # type: ignore[call-arg]
+    job_type("typed.other", priority="urgent")  # type: ignore[arg-type]
+
+def fits(tenant: str, copies: int = 1) -> int:
+    return copies
+
+def other_argument(tenant: int, copies: int = 1) -> int:
+    return copies
+
+async def other_result(tenant: str, copies: int = 1) -> str:
+    return tenant
+
+def attach(untyped: Any) -> None:
+    App().handle(untyped)(fits)
+    App(job_types=[price, greet]).handle(price)(fits)
+    app.handle(price)(other_argument)  # type: ignore[arg-type]
+    app.handle(price)(other_result)  # type: ignore[arg-type]
+"""
+
+PROGRAMS = {
+    "calls": CALLS,
+    "shared_types": SHARED_TYPES,
+    "earlier_annotations": EARLIER_ANNOTATIONS,
+    "declarations": DECLARATIONS,
+}
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 from tests.log.conformance.cluster import read_to_end
 from tests.providers.postgres import create_database, drop_database
 
-from tidelog import App, Retry, Settings, Signal
+from tidelog import App, Debounce, Retry, Settings, Signal
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.sending.encoding import open_codec
 from tidelog.log.postgres.log import PostgresLog
@@ -152,13 +152,15 @@ async def test_a_job_exists_if_its_transaction_is_committed(
         NewJob("book", queue="ledger", order_key="account 7", deadline=datetime(2031, 2, 3, tzinfo=UTC)),
         NewJob("remind", queue="reminders", delay=5, expires_in=90.5, cancel_at_deadline=True),
         NewJob("remind", queue="carts", unique_key="cart", on_conflict="replace_half_done"),
+        NewJob("send", queue="webhooks", order_key="endpoint", continue_on_failure=True),
+        NewJob("meter", queue="meters", debounce=Debounce('é"1', quiet=0.5, at_most=900), expires_in=60),
         NewJob("report", queue="reports", batch=True),
         NewJob("resize", {"image": 1}, queue="batches", member_of="batches/report"),
     ]
     ids: list[str] = []
 
     def enqueue_both(connection: Any) -> Any:
-        results = [enqueue(connection, job) for job in jobs]
+        results = [enqueue(connection, job, app=App()) for job in jobs]
         if isinstance(results[0], str):
             ids.extend(results)
             return None

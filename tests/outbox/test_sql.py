@@ -56,6 +56,15 @@ WRONG = {
     "'x', expires_in => 'NaN'": "expires_in is NaN; it must be more than 0",
     "'x', deadline => 'infinity'": "deadline is infinity",
     "'x', expires_in => 1, deadline => now()": "expires_in cannot be combined with a deadline",
+    "'x', debounce => '15'": "debounce must be an object",
+    """'x', debounce => '{"key": "a", "quiet_seconds": 1}'""": "debounce must be an object",
+    """'x', debounce => '{"key": "a", "quiet_seconds": 2, "at_most_seconds": 1}'""": "debounce must be",
+    """'x', debounce => '{"key": 1, "quiet_seconds": 1, "at_most_seconds": 1}'""": "debounce must be",
+    """'x', debounce => '{"key": "a", "quiet_seconds": [1], "at_most_seconds": 1}'""": "debounce must be",
+    """'x', debounce => '{"key": "", "quiet_seconds": 1, "at_most_seconds": 1}'""": "the key of the debounce",
+    """'x', debounce => '{"key": "a", "quiet_seconds": 1, "at_most_seconds": 1}', due_time => now()""": (
+        "debounce cannot be combined"
+    ),
     "'x', max_expiries => -1": "max_expiries is -1; it must be 0 to 1000",
     "'x', tags => ('[' || repeat(' ', 2000000) || ']')::json": "its arguments have 20000",
     "'x', tags => to_json(array_fill('a'::text, '{300000}'))": "its arguments have 12000",

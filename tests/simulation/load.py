@@ -16,7 +16,7 @@ from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
-from tidelog import NewJob, Retry, Schedule, Signal
+from tidelog import Debounce, NewJob, Retry, Schedule, Signal
 from tidelog.client.building.checking import check_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
@@ -227,6 +227,18 @@ async def ordered_jobs(actor):
 async def keyed_jobs(actor):
     jobs = [actor.job(Kind.ASYNC, concurrency_key=actor.rng.choice("aab")) for _ in range(3)]
     await actor.enqueue(*jobs, actor.job(Kind.HURRIED, expires_in=actor.rng.uniform(0.001, 3)))
+
+
+async def debounced_jobs(actor):
+    debounce = Debounce(actor.rng.choice("ab"), quiet=actor.rng.uniform(0, 2), at_most=3)
+    for _ in range(4):
+        script = actor.rng.choice(["work", "gamble", "steps", "pause"])
+        await actor.enqueue(actor.steered(script, debounce=debounce, concurrency_key="a"))
+        await asyncio.sleep(actor.rng.uniform(0, 2))
+
+
+async def continuing_line(actor):
+    await actor.enqueue(*(actor.steered(order_key="line", continue_on_failure=True) for _ in range(3)))
 
 
 async def unique_job(actor):
@@ -692,7 +704,7 @@ ACTIONS = {
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
-        *(short_backlogs, chain, plain_enqueues),
+        *(short_backlogs, chain, plain_enqueues, debounced_jobs, continuing_line),
         *RARE_ACTIONS,
     )
 }

@@ -7,9 +7,10 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, Unpack
 
+from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.enqueue_hooks import EnqueueHook, runs_hooks, tags_from
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import JobOptions, NewJob, for_store, new_job
+from tidelog.client.building.newjob import JobOptions, NewJob, job_to_send
 from tidelog.client.errors import Duplicate, InvalidCommand, NotOpen
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.many import submit_many, submit_one, without_blocking
@@ -41,7 +42,9 @@ class Batch:
         job: NewJob | None,
         timeout: float,
         hooks: Sequence[EnqueueHook],
+        catalog: Catalog | None,
     ) -> None:
+        self._catalog = catalog
         self.enqueue_hooks = hooks
         self.job_id = job_id
         self._dispatcher = dispatcher
@@ -125,10 +128,7 @@ class Batch:
 
     def _new_member(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:
         if not isinstance(job, NewJob):
-            return new_job(
-                *for_store(job, payload, self._dispatcher.codec.large),
-                {"workflow_id": self._workflow_id, **options, "member_of": self.job_id},
-            )
-        if job.command().member_of != self.job_id:
+            options = {"workflow_id": self._workflow_id, **options, "member_of": self.job_id}
+        elif job.command().member_of != self.job_id:
             raise ValueError(f"{job!r} has its own options; create it with member_of={self.job_id!r}")
-        return new_job(job, payload, options)
+        return job_to_send(job, payload, options, self._catalog, self._dispatcher.codec.large)

@@ -51,6 +51,18 @@ class TidelogConfig(AppConfig):
 
         complete_in_thread(app)
 
+    def import_jobs(self) -> None:
+        """Import the modules that declare jobs, so that a wire name finds its declaration."""
+        from tidelog.django.discovery import importable_job_modules
+
+        importable_job_modules()
+
+    def project_app(self) -> App:
+        """The project's application, for the outbox."""
+        from tidelog.django.project import project_app
+
+        return project_app()
+
     def print_records_once(self) -> None:
         """Adapt Django's console handler to the logging of Tidelog's own processes."""
         for handler in logging.getLogger("django").handlers:

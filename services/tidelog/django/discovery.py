@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import traceback
 from dataclasses import dataclass
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -79,6 +80,12 @@ def import_job_modules() -> tuple[list[ModuleType], list[FailedImport]]:
                 except Exception as error:  # noqa: BLE001  the modules are the project's code
                     failed.append(FailedImport(config.name, path, _cause_of_failure(path, error)))
     return modules, failed
+
+
+@cache
+def importable_job_modules() -> list[ModuleType]:
+    """The modules that can be imported. A worker has already checked that all of them can."""
+    return import_job_modules()[0]
 
 
 def _cause_of_failure(module: str, error: Exception) -> Exception:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial, wraps
 from inspect import Signature, iscoroutinefunction
+from math import inf
 from traceback import format_exception
 from typing import Any, Final
 
@@ -48,8 +49,13 @@ def add_tasks(app: App, aliases: list[str]) -> None:
         if path not in known:
             backend = backends.get(task.backend, backends[aliases[0]])
             retry = backend.retry_of(task)
+            timeout = backend.timeout_of(
+                task
+            )  # the backend has the defaults of tasks, and not the application
             try:
-                declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
+                declare = app.job(
+                    path, queue=task.queue_name, retry=retry, timeout=inf if timeout is None else timeout
+                )
                 declare(_handler(task, type(backend), retry)).task_signature = _signature(task)
             except DefinitionError:
                 if task.backend in backends:  # for one of another backend, `using` would raise

@@ -6,9 +6,10 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from tidelog.client.building.schedule import Schedule, definition_of
-from tidelog.client.errors import shown
-from tidelog.handler.signature import DefinitionError
+from tidelog.client.building.catalog import Catalog
+from tidelog.client.building.schedule import Schedule, declared_schedule, definition_of
+from tidelog.client.errors import InvalidCommand, shown
+from tidelog.handler.signature import DefinitionError, InvalidArguments
 from tidelog.util.formatting import first_few
 from tidelog_events.identity import ScheduleId
 from tidelog_events.jsontext import Json
@@ -33,13 +34,27 @@ def check_app_name(name: object) -> str:
 
 
 class ScheduleRegistry:
-    """The declared schedules, in the order of their declaration."""
+    """The declared schedules, in the order of their declaration.
 
-    def __init__(self) -> None:
+    A schedule may name a job type that is declared after it, so each name is resolved when it is read.
+    """
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
         self._schedules: dict[ScheduleId, Schedule] = {}
 
     def __iter__(self) -> Iterator[Schedule]:
-        return iter(self._schedules.values())
+        """Raises `DefinitionError` if a schedule does not fit the declaration of its job type."""
+        return iter([self._resolved(schedule) for schedule in self._schedules.values()])
+
+    def _resolved(self, schedule: Schedule) -> Schedule:
+        try:
+            return declared_schedule(schedule, self._catalog.find(schedule.wire_name))
+        except (InvalidCommand, InvalidArguments) as error:
+            reason = error.message if isinstance(error, InvalidCommand) else error
+            raise DefinitionError(
+                f"The schedule {schedule.schedule_id!r} cannot be declared: {reason}."
+            ) from None
 
     def __len__(self) -> int:
         return len(self._schedules)
@@ -49,6 +64,8 @@ class ScheduleRegistry:
 
     def add(self, schedule: Schedule) -> None:
         """Add a schedule. Raises `DefinitionError` if a different schedule has its id."""
+        if schedule.wire_name in self._catalog.job_types:
+            self._resolved(schedule)
         present = self._schedules.setdefault(schedule.schedule_id, schedule)
         if present is not schedule and (differences := _differences(present, schedule)):
             raise DefinitionError(
@@ -63,9 +80,9 @@ def _differences(first: Schedule, second: Schedule) -> list[str]:
     before, after = definition_of(first), definition_of(second)
     old, new = before.pop("payload"), after.pop("payload")
     differences = [
-        f"{name} {after[name]!r} instead of {value!r}"
-        for name, value in before.items()
-        if value != after[name]
+        f"{name} {after.get(name)!r} instead of {before.get(name)!r}"
+        for name in before | after
+        if before.get(name) != after.get(name)
     ]
     if isinstance(old, dict) and isinstance(new, dict):
         changed = sorted({key for key, _ in _entries(old) ^ _entries(new)})

@@ -133,6 +133,8 @@ class HandlerSignature:
         arguments = parameters[1:] if context else parameters
         check_handler(function, arguments, what)
         hints = read_hints(function, arguments, what)
+        self.hints: Mapping[str, Any] = {each.name: hints.get(each.name, Any) for each in arguments}
+        """The type hint of each argument."""
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings
 
 from tidelog.app import App, known_settings
+from tidelog.client.building.catalog import of_harnesses
 from tidelog.client.building.checking import check_job_id, check_time
 from tidelog.client.building.ids import ids_from, push_source, remove_source
 from tidelog.client.building.newjob import NewJob
@@ -110,6 +111,9 @@ class Harness(Assertions):
 
     Args:
         app: the application. Of its settings, only `TIDELOG_REMEMBER` and those of large values are read.
+        producers: other applications that enqueue its jobs. Their clients and the outbox use this harness,
+            with their own job types, enqueue hooks and encryption. Nothing else of theirs runs. If one
+            enqueues a job that `app` would never get, `run_due` and its like raise `HarnessError`.
         start: the initial time, with a time zone. 2026-01-01T00:00:00Z by default.
         partitions: the number of partitions, as in `TIDELOG_PARTITIONS`.
         worker: queues, concurrency and leases of the worker. By default it serves the queues of the declared
@@ -141,7 +145,7 @@ class Harness(Assertions):
     def __init__(
         self,
         app: App,
-        *,
+        *producers: App,
         start: datetime = START,
         partitions: int = DEFAULT_PARTITIONS,
         worker: WorkerSettings | None = None,
@@ -154,8 +158,9 @@ class Harness(Assertions):
         eager: bool = False,
         retention: Settings | None = None,
     ) -> None:
-        if not hasattr(app, "registry"):
-            raise TypeError(f"app is {app!r}; import your App and pass the object itself")
+        for each in (app, *producers):
+            if not hasattr(each, "registry"):
+                raise TypeError(f"app is {each!r}; import your App and pass the object itself")
         if worker and not hasattr(worker, "policy"):
             raise TypeError(f"worker is {worker!r}; write WorkerSettings(concurrency=…)")
         if retention is not None and not isinstance(retention, Settings):
@@ -166,10 +171,9 @@ class Harness(Assertions):
         if not patience > 0:
             raise ValueError(f"patience is {patience}; it must be more than 0 seconds")
         self._app = app
-        settings = settings_with_store(known_settings(app))
         self._stored = {}
-        large = None if settings is None else LargeValues(settings, MemoryValues(self._stored))
-        self._codec = ValueCodec(MemoryDataKeys(), app.encryption, large)
+        self._data_keys = MemoryDataKeys()
+        self._codec = self._codec_of(app)
         self._simulation = Simulation(
             app.registry,
             app.observers,
@@ -184,13 +188,26 @@ class Harness(Assertions):
             replay=replay,
             eager=eager,
         )
-        self.enqueue_hooks = app.registry.enqueue_hooks
+        self._clients = {
+            each: self._simulation.new_client(each.registry.catalog, self._codec_of(each))
+            for each in producers
+        } | {app: self._simulation.client}
+        self._catalogs = [each.registry.catalog for each in producers or [app]]
+        self._served = None
+        if producers:
+            self._served = set((worker or WorkerSettings()).policy(app.registry.queues).queues)
+        self.enqueue_hooks = app.registry.catalog.enqueue_hooks
         self._topics = VirtualTopics(app.registry, self._simulation.engine, self._simulation.client)
         self._has_outbox = outbox
         if schedules:
             self._put_schedules()
-        self._replaced_client: Client | None = None
+        self._replaced_clients: dict[App, Client | None] = {}
         self._is_open = False
+
+    def _codec_of(self, app: App) -> ValueCodec:
+        settings = settings_with_store(known_settings(app))
+        large = None if settings is None else LargeValues(settings, MemoryValues(self._stored))
+        return ValueCodec(self._data_keys, app.encryption, large)
 
     # Opening and closing
 
@@ -201,7 +218,8 @@ class Harness(Assertions):
             push_source(self._simulation.ids)
             if self._has_outbox:
                 recorders.append(self._record)
-            self._replaced_client = self._app.override_client(self._simulation.client)
+            of_harnesses.append(self._catalogs)
+            self._replaced_clients = {app: app.override_client(own) for app, own in self._clients.items()}
         return self
 
     def close(self) -> None:
@@ -225,7 +243,9 @@ class Harness(Assertions):
             remove_source(self._simulation.ids)
             if self._has_outbox:
                 recorders.remove(self._record)
-            self._app.override_client(self._replaced_client)
+            of_harnesses.remove(self._catalogs)
+            for app, client in self._replaced_clients.items():
+                app.override_client(client)
 
     def _record(self, connection: object, job: NewJob) -> None:
         [job] = without_waiting(stored_jobs(self._codec, [job]))
@@ -304,7 +324,23 @@ class Harness(Assertions):
     async def _count_attempts(self, time_passes: Coroutine[Any, Any, None]) -> int:
         before = self._simulation.attempts
         await time_passes
+        self._check_deliverable()
         return self._simulation.attempts - before
+
+    def _check_deliverable(self) -> None:
+        """Raise if a job waits in vain. One whose type only a producer knows is meant for a third service."""
+        if self._served is None:
+            return
+        handled = {definition.wire_name for definition in self._app.registry}
+        declared = {name for app in self._clients for name in app.registry.catalog.job_types}
+        for job in self._ledger.jobs():
+            if job.state is not JobState.SCHEDULED or job.queue in self._served:
+                continue
+            if job.wire_name in handled or job.wire_name not in declared:
+                raise HarnessError(
+                    f"{job.job_id} of the type {job.wire_name!r} would never run, because no worker serves "
+                    f"its queue. Check its name, and pass its declaration in the producer's App(job_types=…)."
+                )
 
     # Commands
 

@@ -36,8 +36,8 @@ class SyncHarness(Blocking, SyncResults):
         * `outbox` is True by default.
     """
 
-    def __init__(self, app: App, *, outbox: bool = True, **options: Any) -> None:
-        self._harness = Harness(app, outbox=outbox, **options)
+    def __init__(self, app: App, *producers: App, outbox: bool = True, **options: Any) -> None:
+        self._harness = Harness(app, *producers, outbox=outbox, **options)
         self._simulation = self._harness._simulation  # noqa: SLF001  the two classes are one harness
         super().__init__(self._harness, self._simulation.wait_in_thread)
 

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 from tests.admin.doctor.local import problems
 
+from tidelog import Debounce
 from tidelog_events.causes import UNFINISHED_AT_DEADLINE, data_key_erased
 from tidelog_events.states import JobState
 from tidelog_projections.read import queues
@@ -52,6 +53,16 @@ async def test_a_replacing_job_names_the_job_that_it_waits_for(session):
     await session.report(lease, "Success")
     await session.until(old, JobState.SUCCEEDED)
     assert "awaiting_replaced" not in await session.codes(new)
+
+
+async def test_a_debounced_job_names_the_half_done_job_that_it_waits_for(session):
+    options = {"queue": "bank", "debounce": Debounce("doc", quiet=0, at_most=0)}
+    lease = await session.run(old := await session.client.enqueue("w", **options))
+    await session.send("bank", "record_step", lease.lease_owner, job_id=old, attempt=1, name="step")
+    await session.report(lease, "Failure", error="down", next_due="2099-01-01T00:00:00Z")
+    new = await session.client.enqueue("w", **options)
+    reason = (await session.client.why(new)).reasons[0]
+    assert (reason.code, reason.details["job_id"]) == ("awaiting_replaced", old)
 
 
 async def test_a_job_that_its_deadline_has_dead_lettered_names_the_option_to_cancel_it(session):

@@ -284,8 +284,10 @@ async def test_the_outbox_encrypts_the_jobs_of_an_application_with_encryption():
         job_ids = [outbox.enqueue(object(), request, data_key=data_key) for data_key in (None, "user-1")]
         job_ids.append(outbox.enqueue(object(), NewJob(request)))
         for job in (request, NewJob(request)):
+            copy = pickle.loads(pickle.dumps(job))  # noqa: S301
             with pytest.raises(InvalidCommand, match="would not be encrypted"):
-                outbox.enqueue(object(), pickle.loads(pickle.dumps(job)))  # noqa: S301
+                outbox.enqueue(object(), copy, app=App())
+            job_ids.append(outbox.enqueue(object(), copy))
         await h.run_due()
         for job_id in job_ids:
             h.assert_output(job_id, NAME)

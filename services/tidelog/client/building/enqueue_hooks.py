@@ -49,9 +49,9 @@ def _as_tags(returned: object) -> Sequence[Tag]:
 
 
 def merged_tags(own: Sequence[Tag], added: Sequence[Tag]) -> list[Tag]:
-    """The tags of a job, and then the added pairs whose keys it does not have."""
+    """The tags of a job, and then the added ones, except for pairs whose keys it has."""
     keys = {tag[0] for tag in own if isinstance(tag, tuple)}
-    return [*own, *(tag for tag in added if tag[0] not in keys)]
+    return [*own, *(tag for tag in added if isinstance(tag, str) or tag[0] not in keys)]
 
 
 @contextmanager

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import reprlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias, TypeVar
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
+from tidelog.client.invalid import InvalidCommand
 from tidelog.encryption import Encryption
-from tidelog_events.identity import QueueName
-from tidelog_events.retry import RetryPolicy
+from tidelog.util.arrays import numpy_advice
+from tidelog_events.identity import DEFAULT_QUEUE, QueueName
+from tidelog_events.jsontext import Json, JsonBytes, NotStorable, from_python
+from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -39,9 +45,11 @@ class JobRequest(Generic[R_co]):
         returns: the type of the handler's result, by which `ctx.call` reads the output. A copy has `...`,
             since not every type can be pickled.
         store_settings: says whether the payload may be large, and where the outbox stores it.
-        enqueue_hooks: the hooks of the handler's application, which the outbox runs. A copy has none.
+        enqueue_hooks: the hooks of the handler's application, which the outbox runs. None if the job
+            belongs to no application, as a copy does.
         complete_payload: the payload with the unset fields of its models, if it has any. The stored digest
             of a call covers these fields.
+        options: the priority, keys and tags that its type declares, in the form of commands.
     """
 
     wire_name: str
@@ -51,14 +59,16 @@ class JobRequest(Generic[R_co]):
     encryption: Encryption | None = field(default=None, repr=False, compare=False)
     returns: Any = field(default=Any, repr=False, compare=False)
     store_settings: StoreSettings = field(default=settings_of_process, repr=False, compare=False)
-    enqueue_hooks: Sequence[EnqueueHook] = field(default=(), repr=False, compare=False, kw_only=True)
+    enqueue_hooks: Sequence[EnqueueHook] | None = field(default=None, repr=False, compare=False, kw_only=True)
     complete_payload: bytes | None = field(default=None, repr=False, compare=False, kw_only=True)
+    options: Mapping[str, Json] = field(default=MappingProxyType({}), repr=False, compare=False, kw_only=True)
     has_secrets: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:
         """Keys are never pickled, so the copy counts as secret: only a client with encryption sends it."""
         cls = type(self) if self.encryption is None else SecretJobRequest
-        return cls, (self.wire_name, self.payload, self.queue, self.retry, None, ...)
+        arguments = self.wire_name, self.payload, self.queue, self.retry, None, ...
+        return partial(cls, options=dict(self.options)), arguments
 
 
 class _NoResult:
@@ -90,3 +100,32 @@ class SecretJobRequest(JobRequest[Any]):
 
     def __repr__(self) -> str:
         return f"JobRequest(wire_name={self.wire_name!r}, payload=<with secrets>, queue={self.queue!r})"
+
+
+def request_of(job: object, payload: object) -> JobRequest:
+    """The job itself if it is a `JobRequest`, or one for a wire name and a payload.
+
+    Raises:
+        InvalidCommand: the payload is not a JSON value.
+        TypeError: `job` is neither, but for example the handler or its return value.
+        ValueError: a payload together with a `JobRequest`, which has its own.
+    """
+    if isinstance(job, str):
+        return JobRequest(job, _payload_of(payload), DEFAULT_QUEUE, DEFAULT_RETRY)
+    if callable(job) and hasattr(job, "wire_name"):
+        raise TypeError(f"{job!r} is a handler. Pass the result of its .job(...), with the job's arguments")
+    if not isinstance(job, JobRequest):
+        raise TypeError(
+            f"{reprlib.repr(job)} is not a job. Pass the result of handler.job(...), or a wire name and a "
+            "payload. handler(...) without .job calls the function itself"
+        )
+    if payload is not None:
+        raise ValueError(f"the job {job.wire_name!r} already has a payload; do not pass another one")
+    return job
+
+
+def _payload_of(value: object) -> JsonBytes:
+    try:
+        return from_python(value)
+    except NotStorable as error:
+        raise InvalidCommand("payload", f"payload is {error}{numpy_advice(value)}") from None

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from datetime import timedelta
+from typing import Final
 
+from tidelog.client.building.catalog import Declaration
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
-from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.job_request import JobRequest, request_of
 from tidelog.client.building.newjob import (
     PriorityName,
     TagLike,
     encoded_tags,
     named_policy,
     priority_number,
-    request_of,
+    with_declared,
 )
 from tidelog.client.invalid import InvalidCommand, shown
 from tidelog.retry import Retry
@@ -27,6 +30,9 @@ from tidelog_events.spellings import expand_cron, in_seconds
 from tidelog_events.states import CatchUp
 from tidelog_events.wire import to_wire
 
+_UNSUPPORTED: Final = ("unique_key", "debounce", "data_key")
+"""The declared options that engines cannot give to the job of a tick."""
+
 
 class Schedule:
     """Enqueues a job at the times of a cron expression.
@@ -38,7 +44,8 @@ class Schedule:
         cron: five fields, or six with leading seconds. `every`, `daily`, `weekly` and `monthly` return such
             expressions. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are expanded to their five
             fields.
-        job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
+        job: what `handler.job(...)` returned, or a wire name, which means the application's declaration.
+            The jobs get its priority, tags, concurrency key and order key.
         payload: any JSON value. Only with a wire name.
         time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
         catch_up: if an engine handles a tick more than a minute late, `Coalesce` all such ticks into
@@ -51,11 +58,12 @@ class Schedule:
         cancel_at_deadline: as in `NewJob`.
 
     Raises:
-        InvalidCommand: a field is malformed, or the handler has another queue.
+        InvalidCommand: a field is malformed; or the job's type has another queue, a unique key, a debounce or
+            a data key.
         ValueError: `payload` is given, but `job` has its own.
     """
 
-    __slots__ = ("_checked", "_fields", "has_secrets")
+    __slots__ = ("_by_name", "_checked", "_fields", "_own", "has_secrets")
 
     def __init__(
         self,
@@ -69,14 +77,14 @@ class Schedule:
         no_overlap: bool = False,
         tags: Sequence[TagLike] = (),
         retry: Retry | None = None,
-        priority: PriorityName | int = DEFAULT_PRIORITY,
+        priority: PriorityName | int | None = None,
         expires_in: float | timedelta | None = None,
         cancel_at_deadline: bool = False,
     ) -> None:
         request = request_of(job, payload)
         self.has_secrets = request.has_secrets
         cron, policy = expand_cron(cron), named_policy(retry, request)
-        self._fields: dict[str, Json] = {
+        self._own: dict[str, Json] = {
             "schedule_id": schedule_id,
             "cron": cron,
             "time_zone": time_zone,
@@ -86,21 +94,39 @@ class Schedule:
             "retry": None if policy is None else to_wire(policy),
             "catch_up": catch_up,
             "no_overlap": no_overlap,
-            "priority": priority_number(priority),
             "expires_in": in_seconds(expires_in),
             "cancel_at_deadline": cancel_at_deadline,
         }
+        if priority is not None:
+            self._own["priority"] = priority_number(priority)
+        self._fields = {"priority": DEFAULT_PRIORITY, **self._own}
         self._checked = self.command()
         if read_cron(cron, time_zone).next_after(now()) is None:
             raise InvalidCommand("cron", f"cron {shown(cron)} never fires in {time_zone}")
-        if not isinstance(job, str) and job.queue != self.queue:
-            name = schedule_id.partition("/")[2]
+        self._by_name = request if isinstance(job, str) else None
+        if self._by_name is None:
+            self._declare(request)
+
+    def _declare(self, job: JobRequest) -> None:
+        """Take the options that the job's type declares. Its `key` yields to the id that each tick has."""
+        if job.queue != self.queue:
+            name = self.schedule_id.partition("/")[2]
             raise InvalidCommand(
                 "schedule_id",
-                f"schedule_id {shown(schedule_id)} has the queue {self.queue!r}, but the job "
+                f"schedule_id {shown(self.schedule_id)} has the queue {self.queue!r}, but the job "
                 f"{job.wire_name!r} has {job.queue!r}, and both need the same one. Call the schedule "
                 f"{job.queue}/{name}, or declare the job with queue={self.queue!r}",
             )
+        for option in _UNSUPPORTED:
+            if option in job.options:
+                raise InvalidCommand(
+                    "wire_name",
+                    f"the job {job.wire_name!r} declares a {option}, which no job of a schedule can have. "
+                    "Schedule another job, which starts this one with ctx.follow_up",
+                )
+        self._fields = {"priority": DEFAULT_PRIORITY, **with_declared(self._own, job.options)}
+        self._fields.pop("key", None)
+        self._checked = self.command()
 
     @property
     def schedule_id(self) -> ScheduleId:
@@ -133,6 +159,15 @@ class Schedule:
 
     def __repr__(self) -> str:
         return f"Schedule({self.schedule_id!r}, {self.cron!r}, {self.wire_name!r})"
+
+
+def declared_schedule(schedule: Schedule, declaration: Declaration | None) -> Schedule:
+    """If a schedule was made from a wire name, the schedule for its declaration. Raises as `Schedule`."""
+    if declaration is None or (request := schedule._by_name) is None:  # noqa: SLF001
+        return schedule
+    declared = copy(schedule)
+    declared._declare(declaration.request_for(request.payload))  # noqa: SLF001
+    return declared
 
 
 def definition_of(schedule: Schedule) -> dict[str, Json]:

@@ -8,9 +8,8 @@ from typing import NamedTuple, Unpack
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, WorkflowJobOptions, request_of
+from tidelog.client.building.newjob import NewJob, WorkflowJobOptions
 from tidelog_events.bounds import MAX_PARENTS
-from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.states import DependencyMode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
@@ -57,7 +56,7 @@ class Workflow:
         Args:
             name: the job's name, which must be unique in the workflow. The job id is
                 `<queue>/<workflow id>:<name>`, with at most 100 characters after the queue.
-            job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
+            job: what `handler.job(...)` returned, or a wire name, as for `NewJob`.
             payload: any JSON value. Only with a wire name.
             after: the jobs to wait for: names in this workflow, or ids of any jobs. Only the mode `OnFailure`
                 limits their number.
@@ -73,25 +72,25 @@ class Workflow:
         """
         if name in self._job_ids:
             raise ValueError(f"the workflow {self.id} already has a job {name!r}")
-        request = request_of(job, payload)
         after = [after] if isinstance(after, str) else after
         parents = list(dict.fromkeys(map(self._job_id, after)))
         mode = options.get("mode", DependencyMode.ON_SUCCESS)
         while len(parents) > MAX_PARENTS and mode != DependencyMode.ON_FAILURE:
+            alone = NewJob(job, payload, queue=options.get("queue"), priority=options.get("priority"))
             parents = [
                 self._join(
                     name,
                     parents[start : start + MAX_PARENTS],
-                    queue=options.get("queue") or request.queue,
+                    queue=alone.queue,
                     mode=mode,
-                    priority=options.get("priority", DEFAULT_PRIORITY),
+                    priority=alone.command().priority,
                 )
                 for start in range(0, len(parents), MAX_PARENTS)
             ]
         if member_of := options.get("member_of"):
             options["member_of"] = self._job_id(member_of)
         key = f"{self.id}:{name}"
-        new = NewJob(request, key=key, parents=parents, workflow_id=self.id, **options)
+        new = NewJob(job, payload, key=key, parents=parents, workflow_id=self.id, **options)
         self.jobs.append(new)
         if options.get("batch"):
             self.batches.append(new.job_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from tidelog.client.building.checking import check_command
-from tidelog.client.building.schedule import Schedule
+from tidelog.client.building.schedule import Schedule, declared_schedule
 from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encoding import encrypted_schedule, stored_command
@@ -31,6 +31,8 @@ class ScheduleMethods(ClientBase):
         are handled by its `catch_up` first. Takes the options of `cancel`.
         """
         timeout = in_seconds(timeout)
+        if self._catalog is not None:
+            schedule = declared_schedule(schedule, self._catalog.find(schedule.wire_name))
         command = schedule.command(actor=actor, command_id=command_id)
         command = encrypted_schedule(self.codec, command, has_secrets=schedule.has_secrets)
         command = await stored_command(self.codec, command)

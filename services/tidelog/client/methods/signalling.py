@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any, Literal, TypeAlias, cast, get_args
 
 from tidelog.client.building.checking import check_command, check_queue
-from tidelog.client.building.newjob import request_of
+from tidelog.client.building.job_request import request_of
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, PayloadTooLarge, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encoding import encrypted_signal, stored_command

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
 
+from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import CallOptions
 from tidelog.handler.cursor import Cursor
 from tidelog.handler.django_connections import connections_in_atomic
@@ -87,32 +88,22 @@ class StrictSteps:
         return self._perform_blocking(self._new_wait(wait, hint))
 
     def call(
-        self,
-        name: str,
-        job: object,
-        payload: object,
-        options: CallOptions,
-        timeout: float | timedelta | None = None,
+        self, name: str, job: JobRequest, options: CallOptions, timeout: float | timedelta | None = None
     ) -> AnyCoroutine:
         """Return a coroutine for the output of a child.
 
         The coroutine is remembered, so that a `gather` can recognize bare calls and wake its job only once.
         """
-        asked = AskedCall(name, (job, payload, options), timeout)
+        asked = AskedCall(name, (job, options), timeout)
         coroutine = self.coroutine("call", name, lambda: self._perform(self._new_call(asked)))
         self._bare[coroutine] = asked
         return coroutine
 
     def call_blocking(
-        self,
-        name: str,
-        job: object,
-        payload: object,
-        options: CallOptions,
-        timeout: float | timedelta | None = None,
+        self, name: str, job: JobRequest, options: CallOptions, timeout: float | timedelta | None = None
     ) -> Any:
         """As `call`, in the handler's thread."""
-        return self._perform_blocking(self._new_call(AskedCall(name, (job, payload, options), timeout)))
+        return self._perform_blocking(self._new_call(AskedCall(name, (job, options), timeout)))
 
     async def on_cancel(self, name: str, job: object, options: CallOptions) -> None:
         """Record an undo."""

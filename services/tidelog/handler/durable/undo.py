@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -26,13 +26,18 @@ from tidelog_events.wire import NO_TAGS, Message, Tags, decode, encode
 
 
 class RecordedUndo(Message, omit_defaults=True):
-    """The value of an undo's step. `tags` are those of the enqueue hooks."""
+    """The value of an undo's step. `tags` are those of its type and of the enqueue hooks."""
 
     wire_name: str
     queue: QueueName
     payload: JsonBytes
     retry: RetryPolicy
     tags: Tags = NO_TAGS
+    options: dict[str, str | int | bool] | None = None
+
+
+_KEPT_OPTIONS: Final = ("priority", "concurrency_key", "order_key", "continue_on_failure", "data_key")
+"""The declared options that an undo gets. With the others, another job could keep it from running."""
 
 
 class UndoOperation(StrictOperation):
@@ -57,8 +62,18 @@ class UndoOperation(StrictOperation):
         if child.needs_encryption and not self.records.codec.is_encrypted:
             raise NeedsEncryption(child.job_id)
         new = child.command()
+        kept: dict[str, Any] = {name: job.options[name] for name in _KEPT_OPTIONS if name in job.options}
+        grant = attempt.grant
+        held = [(grant.queue, grant.order_key), *(grant.caller.order_keys if grant.caller else ())]
+        if "order_key" in kept and (job.queue, kept["order_key"]) in held:  # it runs in the holder's turn
+            del kept["order_key"]
         undo = RecordedUndo(
-            wire_name=job.wire_name, queue=job.queue, payload=new.payload, retry=job.retry, tags=new.tags
+            wire_name=job.wire_name,
+            queue=job.queue,
+            payload=new.payload,
+            retry=job.retry,
+            tags=new.tags,
+            options=kept or None,
         )
         return JsonBytes(encode(undo))
 
@@ -111,9 +126,16 @@ async def undo_next(attempt: StrictAttempt) -> NoReturn:
         raise CancelJob  # the engine knows the cause
     undo = decode(RecordedUndo, records.codec.read(records.steps[ON_CANCEL + undos.pending[0]]))
     settings = None if records.codec.large is None else records.codec.large.settings
-    job = JobRequest(undo.wire_name, undo.payload, undo.queue, undo.retry, store_settings=lambda: settings)
+    job = JobRequest(
+        undo.wire_name,
+        undo.payload,
+        undo.queue,
+        undo.retry,
+        store_settings=lambda: settings,
+        options=undo.options or {},
+    )
     name = undos.call_name(undos.pending[0])
-    tries = CallTries(name, (job, None, {"tags": undo.tags}), attempt)
+    tries = CallTries(name, (job, {"tags": undo.tags}), attempt)
     end = records.steps.get(TryName.ENDED.of(name, tries.number))
     if end is not None and records.positions[end.name] >= (grant.steps_at_requeue or 0):
         raise tries.failure(end)

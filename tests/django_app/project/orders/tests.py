@@ -237,7 +237,7 @@ class Eager(TestCase):
         assert sent == expected
 
     def test_a_hook_tags_a_task(self):
-        with mock.patch.object(app.registry, "enqueue_hooks", []):
+        with mock.patch.object(app.registry.catalog, "enqueue_hooks", []):
             app.on_enqueue(lambda: {"item": Order.objects.get().item})
             tasks.echo.enqueue()
         assert list(self.h.jobs()[0].tags) == [("item", "tea")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b
-from typing import Final, TypeGuard, cast
+from typing import Any, Final, TypeGuard, cast
 
 from tidelog.client.building.ids import new_id
 from tidelog.encryption import DataKeyErased
@@ -67,6 +67,7 @@ class SourceJobs:
         own = (each for each in replays if (each.topic, each.topic_id) == (source.topic, topic_id))
         self._replays = sorted(own, reverse=True)
         self._job = job
+        self._options: dict[str, Any] = job.job_type.options.constants
         self._source = source
         self._codec, self._key = codec, codec.key
         bound = codec.bound(MAX_PAYLOAD_BYTES)
@@ -92,6 +93,7 @@ class SourceJobs:
             ),
             order_key=self._order_key(record.key or b"") if is_ordered else None,
             trace_context=traceparent_in(record.headers),
+            **self._options,
         )
         return self._codec.encrypt_command(command)
 

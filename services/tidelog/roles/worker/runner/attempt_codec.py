@@ -21,11 +21,11 @@ from msgspec.structs import replace
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import (
     FollowUpOptions,
+    KeyOption,
     NewJob,
     entry_with_payload,
     follow_up_entry,
     for_store,
-    request_of,
 )
 from tidelog.client.sending.encoding import stored_jobs
 from tidelog.roles.worker.outcomes import job_fields, logger
@@ -252,14 +252,14 @@ class AttemptCodec:
         return (await self._patiently(lambda: stored_jobs(self._codec, [job])))[0]
 
     def new_follow_up(
-        self, job: JobRequest | str, payload: object, key: str | None, options: FollowUpOptions
+        self, job: JobRequest, key: KeyOption, options: FollowUpOptions
     ) -> tuple[str, JsonBytes]:
         """The id of a follow-up, and its entry in the report. Raises as `NewJob`.
 
         `ctx.follow_up` cannot wait for a store. If the payload needs one, the entry has a stand-in of the
         right size, which `encode_success` replaces.
         """
-        request = request_of(*for_store(job, payload, self.large))
+        request = for_store(job, self.large)
         sent = new = NewJob(request, key=key, **options)
         is_large = self.large is not None and needs_store(request.payload, _FOLLOW_UP_BYTES)
         own = used = self._key

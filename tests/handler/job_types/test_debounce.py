@@ -1,0 +1,171 @@
+"""A debounce, as its handlers see it. `tests/core/test_random_debounces.py` adds crashes and takeovers."""
+
+# ruff: noqa: ARG001, ARG005  the declarations need the arguments that their handlers ignore
+
+import asyncio
+
+import pytest
+
+from tidelog import App, Debounce, GiveUp, InvalidCommand, JobContext, Retry, StrictContext, outbox
+from tidelog.testing import SyncHarness
+
+DEBOUNCE = Debounce("{customer}", quiet=15, at_most=100)
+
+
+class Meter:
+    def __init__(self, seconds=0, **options):
+        self.app, self.runs, self.fails = App(), [], False
+
+        @self.app.job("meter", debounce=DEBOUNCE, **options)
+        async def update(customer: str, usage: int) -> None:
+            self.runs.append((self.now, customer, usage))
+            await asyncio.sleep(seconds)
+            if self.fails:
+                raise ConnectionError
+
+        self.job = update.job
+
+    def __enter__(self):
+        self.h = SyncHarness(self.app).open()
+        self.start = self.h.now
+        return self
+
+    def __exit__(self, *_):
+        self.h.close()
+
+    @property
+    def now(self):
+        return (self.h.now - self.start).total_seconds()
+
+    def changes(self, times, customer="ann"):
+        for at in times:
+            self.h.advance(at - self.now)
+            self.h.enqueue(self.job(customer, at))
+
+
+@pytest.mark.parametrize(
+    ("changes", "runs"),
+    [
+        pytest.param([0, 10, 20], [(35, 20)], id="after the quiet time, with the newest arguments"),
+        pytest.param(range(0, 250, 12), [(100, 96), (208, 204), (255, 240)], id="changes never stop"),
+        pytest.param(
+            [*range(0, 99, 10), 99], [(100, 99)], id="a change just before the end postpones nothing"
+        ),
+        pytest.param([0, 500, 510], [(15, 0), (525, 510)], id="a later burst has a longest wait of its own"),
+    ],
+)
+def test_when_a_debounced_job_runs(changes, runs):
+    with Meter() as meter:
+        meter.changes(changes)
+        meter.h.run_until_idle()
+    assert [(at, usage) for at, _, usage in meter.runs] == runs
+
+
+def test_the_changes_during_a_run_cause_one_more_after_it():
+    with Meter(seconds=300) as meter:
+        meter.changes([0, 20, 60, 200])
+        meter.h.run_until_idle()
+    assert meter.runs == [(15, "ann", 0), (315, "ann", 200)]
+
+
+def test_a_change_replaces_a_retry_and_waits_for_quiet_again():
+    with Meter(retry=Retry(delays=[1_000])) as meter:
+        meter.fails = True
+        meter.changes([0, 200, 210])
+        meter.fails = False
+        meter.h.run_until_idle()
+    assert meter.runs == [(15, "ann", 0), (225, "ann", 210)]
+
+
+def test_the_customers_of_a_tenant_share_its_limit_and_keep_their_places():
+    with Meter(seconds=200, concurrency_key="acme") as meter:
+        meter.h.set_key_limit("default", 1)
+        for at, customer in [(0, "ann"), (1, "bob"), (150, "cy"), (210, "bob")]:
+            meter.changes([at], customer)
+        meter.h.run_until_idle()
+    assert meter.runs == [(15, "ann", 0), (215, "bob", 210), (415, "cy", 150)]
+
+
+def test_two_job_types_with_one_key_do_not_replace_each_other():
+    with Meter() as meter:
+        other = meter.app.job("other", debounce=DEBOUNCE)(lambda customer: None)
+        meter.changes([0])
+        meter.h.enqueue(other.job("ann"))
+        meter.h.run_until_idle()
+        assert [job.state for job in meter.h.jobs()] == ["Succeeded", "Succeeded"]
+
+
+def test_follow_ups_the_outbox_and_the_client_change_the_same_debounce():
+    meter = Meter()
+
+    @meter.app.job("use", queue="usage")
+    def use(ctx: JobContext) -> None:
+        ctx.follow_up("meter", {"customer": "ann", "usage": 3})
+
+    with meter:
+        meter.changes([0])
+        outbox.enqueue(object(), "meter", {"customer": "ann", "usage": 2})
+        meter.h.enqueue(use.job(), delay=10)
+        meter.h.run_until_idle()
+    assert meter.runs == [(25, "ann", 3)]
+
+
+def test_an_enqueue_can_override_the_debounce_and_a_reschedule_ends_the_wait():
+    with Meter() as meter:
+        h = meter.h
+        h.enqueue(meter.job("ann", 1), debounce=False)
+        h.enqueue(meter.job("bob", 2), debounce=Debounce("{literal}", quiet=2, at_most=2))
+        h.reschedule(h.enqueue(meter.job("cy", 3)), delay=5)
+        with pytest.raises(InvalidCommand, match=r"cannot be combined with due_time(.|\n)*pass False"):
+            h.enqueue(meter.job("di", 4), delay=60)
+        h.run_until_idle()
+    assert meter.runs == [(0, "ann", 1), (2, "bob", 2), (5, "cy", 3)]
+
+
+def test_a_lifetime_counts_from_the_end_of_the_quiet_time():
+    with Meter(seconds=300) as meter:
+        meter.changes([0, 20])
+        meter.h.advance(280)
+        meter.h.enqueue(meter.job("ann", 300), expires_in=10)
+        meter.h.run_until_idle()
+    assert meter.runs == [(15, "ann", 0), (315, "ann", 300)]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_durable_run_is_not_overlapped_while_it_sleeps(is_cancelled):
+    app, done = App(), []
+
+    @app.job("sync", debounce=DEBOUNCE)
+    async def sync(ctx: StrictContext, customer: str, usage: int) -> None:
+        await ctx.step("begin", done.append, f"begin {usage}")
+        await ctx.sleep("pause", 600)
+        await ctx.step("end", done.append, f"end {usage}")
+
+    with SyncHarness(app) as h:
+        first = h.enqueue(sync.job("ann", 1))
+        for usage in (2, 3):
+            h.advance(200)
+            h.enqueue(sync.job("ann", usage))
+        h.advance(100)
+        if is_cancelled:
+            h.cancel(first)
+        h.run_until_idle()
+    assert done == ["begin 1", *([] if is_cancelled else ["end 1"]), "begin 3", "end 3"]
+
+
+def test_a_repair_by_filter_runs_only_the_newest_change():
+    app, runs, is_broken = App(), [], True
+
+    @app.job("meter", debounce=DEBOUNCE)
+    def update(customer: str, usage: int) -> None:
+        if is_broken:
+            raise GiveUp
+        runs.append((customer, usage))
+
+    with SyncHarness(app) as h:
+        for customer, usage in [("ann", 1), ("bob", 2), ("ann", 3)]:
+            h.wait(h.enqueue(update.job(customer, usage)))
+        is_broken = False
+        assert h.client.jobs(states=["DeadLettered"]).requeue().spared == 1
+        h.run_until_idle()
+    assert sorted(runs) == [("ann", 3), ("bob", 2)]
