@@ -40,7 +40,8 @@ EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in
 OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
     - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
-    - {"declare_schedules", "declare_handlers", "withdraw_claims"}
+    - {"declare_schedules", "declare_handlers", "withdraw_claims", "declare_limits"}
+    - {"reset_limits"}  # only clients send it, and the audit has each limit that it changes
 )
 JOB_FIELDS = {
     "payload": {"order": 17},
@@ -128,8 +129,8 @@ def test_each_queue_event_reaches_the_row_of_its_queue_and_the_audit(name):
     event, changes = EVENTS[name], Changes({})
     changes.add(event)
     assert changes.queues[event.queue].sequence == event.sequence
-    own_fields = TRANSITIONS[name].keys() - {"type", *QueueEvent.__struct_fields__}
-    if own_fields & {"worker_id", "automatic"}:
+    own_fields = TRANSITIONS[name].keys() - {"type", *QueueEvent.__struct_fields__, "keeps_tokens"}
+    if own_fields & {"worker_id", "automatic", "declared"}:
         assert not changes.audit  # no operator has sent a command
         return
     (row,) = changes.audit

@@ -112,7 +112,7 @@ def test_what_if_follows_each_change_of_a_job(name, field):
     assert getattr(job, SIMULATED[field]) == after, f"whatif/recording.py ignores {name}"
 
 
-@pytest.mark.parametrize("name", OF_QUEUES)
+@pytest.mark.parametrize("name", [name for name in OF_QUEUES if name != "limits_declared"])  # it sets nothing
 def test_what_if_follows_each_setting_of_a_queue(name):
     event = EVENTS[name]
     # The end of a timed pause is an event of its own.
@@ -122,6 +122,7 @@ def test_what_if_follows_each_setting_of_a_queue(name):
         "worker_id",
         "automatic",
         "until",
+        "keeps_tokens",  # what-if fills the bucket at each change of a rate
     }
     ((_, command),) = recording_of([event]).settings
     for field in own:

@@ -56,7 +56,7 @@ def test_events_match(name: str) -> None:
         "notes",
     }
     optional |= {"unique_key", "cancel_at_deadline", "replaces", "replaces_half_done", "undo", "keep_key"}
-    optional |= {"extra", "unstarted"}
+    optional |= {"extra", "unstarted", "keeps_tokens"}
     if event["type"] == "steps_dropped":
         optional.remove("dropped_steps")
     elif event["type"] not in ("leased", "lease_renewed", "lease_expired"):

@@ -119,3 +119,18 @@ async def test_a_rebuild_keeps_grants_views_of_users_and_used_links(
     finally:
         await tables.rows(f"DROP OWNED BY {role}")
         await tables.rows(f"DROP ROLE {role}")
+
+
+@pytest.mark.parametrize("has_events", [True, False])
+async def test_a_rebuild_keeps_declared_limits_and_overrides(projection: Projection, has_events) -> None:
+    story = Story()
+    log = await log_of(story)
+    story.do("declare_limits", queues={"default": {"limit": 3, "key_limit": 2}})
+    story.do("set_concurrency_limit", queue="default", limit=1)
+    story.do("declare_limits", queues={"default": {"limit": 1}})  # only the record shows the override now
+    if has_events:
+        log = await log_of(story)
+    log.store.append(story.changelog(TOPICS))
+    await rebuild(log, TOPICS, projection, clock=at_start)
+    [queue] = [load.settings for load in await projection.queues()]
+    assert (queue.declared.limit, queue.declared.key_limit, queue.overridden) == (1, 2, ("limit",))

@@ -358,6 +358,8 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "watch_job",
         "expire_worker",
         "declare_schedules",
+        "declare_limits",
+        "reset_limits",  # the audit has each limit that it changes
         "declare_handlers",
         "withdraw_claims",
     }

@@ -92,7 +92,7 @@ FROM tidelog.queue_activity WHERE window_start > $2 AND {_IS_NAMED} GROUP BY que
 # A queue without jobs and settings keeps its row, so that an autoscaler that asks for it gets zeros.
 _HAS_SETTINGS: Final = (
     "(q.paused OR q.fair"
-    " OR num_nonnulls(q.concurrency_limit, q.key_limit, q.rate_limit, q.key_rate_limit) > 0)"
+    " OR num_nonnulls(q.concurrency_limit, q.key_limit, q.rate_limit, q.key_rate_limit, q.overrides) > 0)"
 )
 _LISTED: Final = f"""
 SELECT queue FROM (

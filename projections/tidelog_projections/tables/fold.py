@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct, field, structs
 
@@ -27,8 +27,9 @@ from tidelog_events.identity import (
     Sequence,
     WorkerId,
 )
-from tidelog_events.instants import Instant, to_seconds
-from tidelog_events.jsontext import JsonBytes
+from tidelog_events.instants import Instant, from_seconds, to_seconds
+from tidelog_events.jsontext import JsonBytes, loads
+from tidelog_events.limits import UNLIMITED, LimitName, Limits, Rate, overridden
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import JobState
@@ -50,6 +51,7 @@ from tidelog_events.transitions import (
     KeyLimitSet,
     KeyRateLimitSet,
     Leased,
+    LimitsDeclared,
     Purged,
     QueueEvent,
     QueuePaused,
@@ -62,7 +64,7 @@ from tidelog_events.transitions import (
     Succeeded,
     Transition,
 )
-from tidelog_events.wire import NO_TAGS, Tags, encode, to_wire
+from tidelog_events.wire import NO_TAGS, Tags, decode, encode, to_wire
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
@@ -94,8 +96,42 @@ class QueueRow:
     key_rate_window: float | None = None
     key_rate_burst: int | None = None
     fair: bool = False
+    declared_limits: bytes | None = None
+    overrides: bytes | None = None
     updated_at: Instant | None = None
     sequence: Sequence = NO_SEQUENCE
+
+    @property
+    def limits(self) -> Limits:
+        """The limits that are in effect."""
+        rate = _rate(self.rate_limit, self.rate_window, self.rate_burst)
+        key_rate = _rate(self.key_rate_limit, self.key_rate_window, self.key_rate_burst)
+        return Limits(self.concurrency_limit, self.key_limit, rate, key_rate, self.fair)
+
+    @property
+    def declared(self) -> Limits:
+        """The limits that workers declare."""
+        return UNLIMITED if self.declared_limits is None else decode(Limits, self.declared_limits)
+
+    @property
+    def overridden(self) -> tuple[LimitName, ...]:
+        """The limits that an operator has set."""
+        recorded: Any = loads(self.overrides or b"[]")
+        return overridden(self.limits, self.declared, recorded)
+
+    def with_declaration(self, declared: Limits, overrides: tuple[LimitName, ...]) -> QueueRow:
+        """This row with the fields of a `limits_declared`."""
+        return replace(
+            self,
+            declared_limits=None if declared == UNLIMITED else encode(declared),
+            overrides=encode(overrides) if overrides else None,
+        )
+
+
+def _rate(limit: int | None, window_seconds: float | None, burst: int | None) -> Rate | None:
+    if limit is None or window_seconds is None:
+        return None
+    return Rate(limit, from_seconds(window_seconds), burst or limit)
 
 
 class AuditRow(NamedTuple):
@@ -467,5 +503,7 @@ def _with_setting(settings: QueueRow, event: QueueEvent) -> QueueRow:
             )
         case FairnessSet():
             return replace(settings, fair=event.fair)
+        case LimitsDeclared():
+            return settings.with_declaration(event.declared, event.overrides)
         case _:
             raise NotImplementedError(f"no column of `queues` is set by {event.TYPE}")

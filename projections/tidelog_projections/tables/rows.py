@@ -190,6 +190,8 @@ QUEUE_COLUMNS: Final = (
     ("key_rate_window", "double precision"),
     ("key_rate_burst", "integer"),
     ("fair", "boolean"),
+    ("declared_limits", "json"),
+    ("overrides", "json"),
     ("updated_at", "timestamptz"),
     ("sequence", "bigint"),
 )

@@ -18,7 +18,7 @@ from tidelog_events.transitions import ExtraLease
 
 def extra_lease(decision: Decision, queue: Queue, command: Claim) -> ExtraLease | None:
     """The terms of a claim's extra jobs. None if it gets none, as from a queue with limits or turns."""
-    if not (command.prefetch and command.start_within and command.command_id and queue.settings.is_default):
+    if not (command.prefetch and command.start_within and command.command_id and queue.settings.is_open):
         return None
     start_by = later(decision.now, min(command.start_within, command.lease_seconds))
     return ExtraLease(slots=command.max_jobs, start_by=start_by)

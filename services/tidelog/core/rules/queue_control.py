@@ -1,4 +1,4 @@
-"""Pauses and limits of queues (docs/contract/queues.md)."""
+"""Pauses of queues (docs/contract/queues.md). `queue_limits.py` has their limits."""
 
 from __future__ import annotations
 
@@ -6,28 +6,11 @@ from typing import Final
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.state.entities import QueueSettings
-from tidelog_events.commands import (
-    PauseQueue,
-    QueueCommand,
-    ResumeQueue,
-    SetConcurrencyLimit,
-    SetFairness,
-    SetKeyLimit,
-    SetKeyRateLimit,
-    SetRateLimit,
-)
+from tidelog_events.commands import PauseQueue, ResumeQueue
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.replies import Result
-from tidelog_events.transitions import (
-    ConcurrencyLimitSet,
-    FairnessSet,
-    KeyLimitSet,
-    KeyRateLimitSet,
-    QueuePaused,
-    QueueResumed,
-    RateLimitSet,
-)
+from tidelog_events.transitions import QueuePaused, QueueResumed
 
 
 def pause_queue(decision: Decision, command: PauseQueue) -> None:
@@ -38,14 +21,14 @@ def pause_queue(decision: Decision, command: PauseQueue) -> None:
         until = settings.paused_until
     fields = decision.event_fields()
     decision.emit(QueuePaused(**fields, actor=command.actor, queue=command.queue, until=until))
-    _confirm(decision, command)
-
-
-def _confirm(decision: Decision, command: QueueCommand) -> None:
-    """Confirm a pause or a limit only when no worker can start an extra job that it has got before."""
-    extra_leases = decision.state.queue(command.queue).extra_leases.values()
-    decision.not_before = max((lease.start_by for lease in extra_leases), default=None)
+    await_extra_jobs(decision, command.queue)
     decision.reply(command, Result.OK)
+
+
+def await_extra_jobs(decision: Decision, queue: QueueName) -> None:
+    """Confirm a pause or a limit only when no worker can start an extra job that it has got before."""
+    for lease in decision.state.queue(queue).extra_leases.values():
+        decision.not_before = max(lease.start_by, decision.not_before or lease.start_by)
 
 
 def pause_for_worker(decision: Decision, queue: QueueName, until: Instant, worker_id: WorkerId) -> None:
@@ -72,56 +55,4 @@ def end_pauses(decision: Decision, limit: int) -> None:
         decision.wake_claims(queue)
 
 
-def set_concurrency_limit(decision: Decision, command: SetConcurrencyLimit) -> None:
-    """Limit how many jobs of a queue run at once. Lowering the limit does not stop running jobs."""
-    decision.emit(
-        ConcurrencyLimitSet(
-            **decision.event_fields(), actor=command.actor, queue=command.queue, limit=command.limit
-        )
-    )
-    decision.wake_claims(command.queue)
-    _confirm(decision, command)
-
-
-def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
-    """Limit how many jobs with the same concurrency key run at once."""
-    fields = decision.event_fields()
-    decision.emit(KeyLimitSet(**fields, actor=command.actor, queue=command.queue, limit=command.limit))
-    decision.wake_claims(command.queue)
-    _confirm(decision, command)
-
-
-def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
-    """Limit how many jobs of a queue, or of each of its concurrency keys, start in a window of time."""
-    limit = command.limit
-    cls = KeyRateLimitSet if isinstance(command, SetKeyRateLimit) else RateLimitSet
-    decision.emit(
-        cls(
-            **decision.event_fields(),
-            actor=command.actor,
-            queue=command.queue,
-            limit=limit,
-            window_seconds=None if limit is None else command.window_seconds,
-            burst=None if limit is None else command.burst or limit,
-        )
-    )
-    decision.wake_claims(command.queue)
-    _confirm(decision, command)
-
-
-def set_fairness(decision: Decision, command: SetFairness) -> None:
-    """Turn fair turns between the concurrency keys of a queue on or off."""
-    fields = decision.event_fields()
-    decision.emit(FairnessSet(**fields, actor=command.actor, queue=command.queue, fair=command.fair))
-    decision.reply(command, Result.OK)
-
-
-RULES: Final[Rules] = {
-    PauseQueue: pause_queue,
-    ResumeQueue: resume_queue,
-    SetConcurrencyLimit: set_concurrency_limit,
-    SetKeyLimit: set_key_limit,
-    SetRateLimit: set_rate_limit,
-    SetKeyRateLimit: set_rate_limit,
-    SetFairness: set_fairness,
-}
+RULES: Final[Rules] = {PauseQueue: pause_queue, ResumeQueue: resume_queue}

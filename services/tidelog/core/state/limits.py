@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tidelog_events.instants import Instant, Micros
+from tidelog_events.limits import Rate
 from tidelog_events.wire import Message
 
 _HORIZON_SECONDS: Final = 60
@@ -31,6 +32,15 @@ class TokenBucket(Message):
     def full(cls, limit: int, window: Micros, burst: int, now: Instant) -> TokenBucket:
         """A bucket for a new limit."""
         return cls(limit=limit, window=window, burst=burst, units=burst * window, at=now)
+
+    @property
+    def rate(self) -> Rate:
+        """The limit that it enforces."""
+        return Rate(self.limit, self.window, self.burst)
+
+    def keep_tokens(self, previous: TokenBucket) -> None:
+        """Let a new bucket hold no more tokens than the one that it replaces."""
+        self.units = min(self.units, previous._units_at(self.at) * self.window // previous.window)
 
     def _units_at(self, now: Instant) -> int:
         return min(self.units + (now - self.at) * self.limit, self.burst * self.window)

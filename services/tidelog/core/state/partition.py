@@ -33,6 +33,7 @@ from tidelog.core.state.entities import (
 from tidelog.core.state.queue import ClaimKey, OrderLines, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
+from tidelog.core.state.silences import Silences
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import KeyBuckets, Turns
 from tidelog_events.commands import RecordStep, WatchJob
@@ -83,7 +84,7 @@ class PartitionState:
         # Tables
         self.jobs = JobTable(archive)
         self.settings: Table[QueueName, QueueSettings] = Table(QueueSettings, "", attrgetter("name"))
-        """The settings of queues that operators have changed."""
+        """The settings of queues that have a pause, a limit or a declaration."""
         self.pending: Table[JobId, PendingEnqueue] = Table(PendingEnqueue, "?", attrgetter("job_id"))
         self.remote_dependents: Table[DependencyKey, RemoteDependent] = Table(
             RemoteDependent, REMOTE_DEPENDENTS, attrgetter("link.key")
@@ -138,6 +139,8 @@ class PartitionState:
         """The deadlines of the jobs that wait."""
         self.order_lines = OrderLines()
         self.pause_timers: Timers[QueueName] = Timers()
+        self.silences: dict[QueueName, Silences] = {}
+        """Those of the queues with declared limits. A queue gets them at its next declaration."""
         self.has_backlog = False
         """Whether the log has commands from before a takeover. A signal may be among them, so none times out
         before they are decided."""
@@ -179,6 +182,14 @@ class PartitionState:
                 queue.turns = Turns(settings, self.jobs, self.key_buckets)
         queue.is_used = True
         return queue
+
+    def save_settings(self, settings: QueueSettings) -> None:
+        """Write the changed settings of a queue with the next transaction."""
+        self.settings.changed[settings.name] = None
+        if settings.is_default:
+            self.settings.pop(settings.name, None)
+        else:
+            self.settings[settings.name] = settings
 
     def forget_idle_queues(self) -> None:
         """Drop the queues that hold nothing and were not used since the last call.

@@ -107,6 +107,15 @@ class KeyBuckets(Table[str, KeyBucket]):
         for name in [name for name in self if name.startswith(f"{queue}/")]:
             self._forget(name)
 
+    def convert(self, queue: QueueName, full: TokenBucket) -> None:
+        """Give all buckets of a queue a new limit, but no new tokens."""
+        for name in [name for name in self if name.startswith(f"{queue}/")]:
+            bucket = derive(KeyBucket, full, name=name)
+            bucket.keep_tokens(self[name])
+            self[name] = bucket
+            self.changed[name] = None
+            self.timers.set(name, bucket.full_at)
+
     def forget_full(self, now: Instant, limit: int) -> None:
         """Delete some of the buckets that are full again."""
         for name in self.timers.take_due(now, limit):

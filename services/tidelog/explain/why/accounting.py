@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tidelog.core.evolve import full_bucket
+from tidelog.core.evolve import bucket_after
 from tidelog.core.state.limits import TokenBucket
 from tidelog.explain.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog.inspection.spans import was_running
@@ -317,12 +317,14 @@ class _Books:
             case events.KeyLimitSet():
                 self._key_limit = event.limit
             case events.RateLimitSet():
-                self._rate = full_bucket(event)
+                self._rate = bucket_after(event, self._rate)
             case events.KeyRateLimitSet():
-                self._key_rate = full_bucket(event)
+                self._key_rate = bucket_after(event, self._key_rate)
             case events.FairnessSet():
                 # Fairness only changes which other jobs run first, and their leases already show that.
                 pass
+            case events.LimitsDeclared():
+                pass  # each limit that it has changed has an event of its own
             case _:
                 raise NotImplementedError(f"the timeline does not know the effect of {event.TYPE}")
 

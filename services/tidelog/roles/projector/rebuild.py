@@ -204,7 +204,7 @@ async def _restore(
             key_rate_window=None if settings.key_rate is None else to_seconds(settings.key_rate.window),
             key_rate_burst=None if settings.key_rate is None else settings.key_rate.burst,
             fair=settings.fair,
-        )
+        ).with_declaration(settings.declared, settings.overrides)
         for settings in state.settings.values()
     ]
     jobs = (
