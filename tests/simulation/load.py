@@ -32,7 +32,7 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import DeclareSchedules
+from tidelog_events.commands import DeclareLimits, DeclareSchedules
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
@@ -654,6 +654,19 @@ async def change_queue(actor):
         await insist(call, actor.queue)
 
 
+async def declare_limits(actor):
+    """Two versions of an application declare the limits of a queue, and an operator may give up overrides."""
+    client, choose = actor.client, actor.rng.choice
+    for _ in range(2):
+        rate = {"limit": choose([2, 5]), "window_seconds": 1, "burst": 2}
+        limits = {"limit": choose([None, 2, 3]), choose(["rate", "key_rate"]): rate}
+        limits |= {"key_limit": choose([None, 1, 2]), "fair": choose([False, True])}
+        await insist(client.execute, check_command(DeclareLimits, queues={actor.queue: limits}))
+        await asyncio.sleep(actor.rng.uniform(0, 6))
+    if actor.rng.random() < 0.5:
+        await insist(client.reset_limits, actor.queue)
+
+
 async def change_schedule(actor):
     client, choose = actor.client, actor.rng.choice
     schedule = Schedule(
@@ -692,7 +705,7 @@ ACTIONS = {
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
-        *(short_backlogs, chain, plain_enqueues),
+        *(short_backlogs, chain, plain_enqueues, declare_limits),
         *RARE_ACTIONS,
     )
 }

@@ -173,6 +173,7 @@ class SyncClient(SyncResults):
     set_key_limit = without_await(Client.set_key_limit)
     set_rate_limit = without_await(Client.set_rate_limit)
     set_fairness = without_await(Client.set_fairness)
+    reset_limits = without_await(Client.reset_limits)
     execute = without_await(Client.execute)
     execute_enqueues = without_await(Client.execute_enqueues)
     put_schedule = without_await(Client.put_schedule)

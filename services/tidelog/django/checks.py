@@ -6,6 +6,8 @@ from django.apps import apps
 from django.core import checks
 
 from tidelog.django.configuration import excluded_apps
+from tidelog.handler.queue_limits import LimitRegistry
+from tidelog.handler.signature import DefinitionError
 from tidelog.settings import Settings, SettingsError
 
 
@@ -14,6 +16,9 @@ def check_settings(**_: object) -> list[checks.CheckMessage]:
     try:
         Settings()
         excluded = excluded_apps()
+        LimitRegistry().with_project()
+    except DefinitionError as error:
+        return [checks.Error(f'TIDELOG["QUEUES"] is wrong. {error}', id="tidelog.E001")]
     except SettingsError as error:
         return [checks.Error(str(error), id="tidelog.E001")]
     return [

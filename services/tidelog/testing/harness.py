@@ -31,6 +31,7 @@ from tidelog.testing.assertions import Assertions, without_waiting
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
+from tidelog.testing.queue_limits import declare_limits
 from tidelog.testing.simulation import Simulation
 from tidelog.testing.topics import SinkRecord, VirtualTopics
 from tidelog.util.transactions import follow
@@ -187,6 +188,7 @@ class Harness(Assertions):
         self.enqueue_hooks = app.registry.enqueue_hooks
         self._topics = VirtualTopics(app.registry, self._simulation.engine, self._simulation.client)
         self._has_outbox = outbox
+        declare_limits(self._simulation.engine, app, worker)
         if schedules:
             self._put_schedules()
         self._replaced_client: Client | None = None
@@ -343,6 +345,7 @@ class Harness(Assertions):
     set_key_limit = limit_keys = _of_client(Client.set_key_limit)
     set_rate_limit = limit_rate = _of_client(Client.set_rate_limit)
     set_fairness = _of_client(Client.set_fairness)
+    reset_limits = _of_client(Client.reset_limits)
     execute = _of_client(Client.execute)
     execute_enqueues = _of_client(Client.execute_enqueues)
     put_schedule = _of_client(Client.put_schedule)

@@ -10,6 +10,7 @@ from tidelog.client.methods.base import ClientBase
 from tidelog_events.commands import (
     Command,
     PauseQueue,
+    ResetLimits,
     ResumeQueue,
     SetConcurrencyLimit,
     SetFairness,
@@ -122,6 +123,21 @@ class QueueMethods(ClientBase):
         With False, jobs start in the order of their due times and priorities again.
         """
         await self._set(SetFairness, "fairness", queue, actor, command_id, timeout, fair=fair)
+
+    async def reset_limits(
+        self,
+        queue: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Give up all overrides of a queue, so that the limits of `App.queue` apply. A pause stays.
+
+        What `set_concurrency_limit`, `set_key_limit`, `set_rate_limit` and `set_fairness` set is an override,
+        which outlasts restarts and deploys. Setting a limit to its declared value ends that one override.
+        """
+        await self._set(ResetLimits, "reset of the limits", queue, actor, command_id, timeout)
 
     async def _set(
         self,

@@ -55,6 +55,15 @@ class Transactions:
         h.assert_output(job_id, "shipped tea")
         assert [api.default_task_backend.get_result(each.id).return_value for each in results] == ["tea", 1]
 
+    def test_the_limits_in_the_settings_apply_to_tasks(self):
+        queues = {"mail": {"RATE": "1/min"}}
+        with override_settings(TIDELOG={**getattr(settings, "TIDELOG", {}), "QUEUES": queues}):
+            h = self.enterContext(harness(raise_failures=True))
+        for _ in range(2):
+            tasks.count_orders.enqueue()
+        assert h.run_due() == 1
+        assert h.advance(60) == 1
+
     def test_an_eager_task_runs_at_the_end_of_the_outermost_block(self):
         h = self.enterContext(harness(eager=True, raise_failures=True))
         for savepoint in (True, False):
@@ -422,6 +431,12 @@ class Configuration(SimpleTestCase):
             ),
             ({"TIDELOG": {"EXCLUDE_APPS": 3}}, "E001 .*must be a list of installed apps"),
             ({"TIDELOG": {"EXCLUDE_APPS": ["order"]}}, "W002 .*'order'"),
+            ({"TIDELOG": {"QUEUES": ["mail"]}}, "E001 .*must be a dict of dicts"),
+            ({"TIDELOG": {"QUEUES": {"mail": {"LIMIT": 0}}}}, "E001 .*'mail'.*limit must be at least 1"),
+            (
+                {"TIDELOG": {"QUEUES": {"mail": {"LIMITS": 3}}}},
+                "E001 .*limits is an unknown field. Use limit,",
+            ),
             ({"TIDELOG": {"PARTITION": 1}}, "E001 .*resembles TIDELOG_PARTITIONS"),
             ({"TASKS": {"default": backend | {"OPTIONS": {"RETRIES": 3}}}}, "E002 .*'RETRIES'"),
             ({"TASKS": {"default": backend | {"OPTIONS": {"RETRY": 3}}}}, "E002 .*write Retry"),

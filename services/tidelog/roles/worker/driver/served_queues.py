@@ -55,6 +55,7 @@ class ServedQueue:
         ask_at_once: whether it needs a command now, because it was never asked or must be rechecked.
         was_rechecked: whether it was chosen for a recheck since a reply last made it IDLE.
         backoff_until: no command is sent for it before this time.
+        awaits_limits: no command is sent for it until an engine has decided its declared limits.
         granted_at: when it last granted a job to this worker.
         empty_replies: how many replies in a row have shown no sign of a due job.
     """
@@ -69,12 +70,13 @@ class ServedQueue:
     ask_at_once: bool = True
     was_rechecked: bool = False
     backoff_until: float | None = None
+    awaits_limits: bool = False
     granted_at: float | None = None
     empty_replies: int = 0
 
     def may_be_asked(self, now: float) -> bool:
-        """Whether the queue has no backoff, or its backoff is over."""
-        return self.backoff_until is None or now >= self.backoff_until
+        """Whether the queue waits neither for its limits nor for the end of a backoff."""
+        return not self.awaits_limits and (self.backoff_until is None or now >= self.backoff_until)
 
 
 class ServedQueues:

@@ -1,0 +1,99 @@
+"""`App.queue`: its mistakes, and its limits in the harness."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tidelog import App, DefinitionError
+from tidelog.testing import SyncHarness, WorkerSettings
+
+
+@pytest.fixture
+def app():
+    app = App()
+
+    @app.job("send", queue="mail")
+    async def send() -> None:
+        await asyncio.sleep(10)
+
+    return app
+
+
+def started(h, keys):
+    """Run one job for each key. Returns the second at which each started."""
+    job_ids = [h.enqueue("send", queue="mail", concurrency_key=key) for key in keys]
+    began = h.now
+    h.run_until_idle()
+    leases = {each.job_id: each.at for each in h.transitions() if each.TYPE == "leased"}
+    return [round(leases[job_id] / 1e6 - began.timestamp()) for job_id in job_ids]
+
+
+@pytest.mark.parametrize(
+    ("limits", "seconds"),
+    [
+        ({}, [0, 0, 0]),
+        ({"limit": 2}, [0, 0, 10]),
+        ({"key_limit": 1}, [0, 10, 0]),
+        ({"rate": "2/min"}, [0, 0, 30]),
+        ({"rate": "2/min burst 1"}, [0, 30, 60]),
+        ({"key_rate": "1/20s"}, [0, 20, 0]),
+        ({"limit": 1, "fair": True}, [0, 20, 10]),
+    ],
+)
+def test_the_harness_has_the_limits_from_its_start(app, limits, seconds):
+    app.queue("mail", **limits)
+    with SyncHarness(app) as h:
+        assert started(h, "aab") == seconds
+
+
+def test_an_override_is_given_up(app):
+    app.queue("mail", limit=2)
+    with SyncHarness(app) as h:
+        h.set_concurrency_limit("mail", 1)
+        assert started(h, "abc") == [0, 10, 20]
+        h.reset_limits("mail")
+        assert started(h, "abc") == [0, 0, 10]
+
+
+@pytest.mark.parametrize(
+    ("name", "limits", "words"),
+    [
+        ("a/b", {}, "queue name 'a/b' must be"),
+        ("mail", {"limit": 0}, "limit must be at least 1"),
+        ("mail", {"limit": True}, "limit must be an integer"),
+        ("mail", {"key_limit": "3"}, "key_limit must be an integer"),
+        ("mail", {"rate": 100}, 'rate is 100; write for example "100/min"'),
+        ("mail", {"rate": "0/s"}, "must be at least 1"),
+        ("mail", {"rate": "1/90d"}, "must be at most"),
+        ("mail", {"key_rate": "1/s burst"}, "key_rate is '1/s burst'"),
+        ("mail", {"key_rate": "1/s burst 0"}, "burst must be at least 1"),
+        ("mail", {"fair": "yes"}, "fair must be true or false"),
+    ],
+)
+def test_a_mistake_is_refused_at_once(app, name, limits, words):
+    with pytest.raises(DefinitionError, match=words):
+        app.queue(name, **limits)
+
+
+def test_only_an_equal_declaration_may_be_repeated(app):
+    app.queue("mail", limit=3, rate="60/min")
+    app.queue("mail", limit=3, rate="60/60s burst 60")
+    with pytest.raises(DefinitionError, match="differ in rate, fair"):
+        app.queue("mail", limit=3, fair=True)
+
+
+def test_a_misspelt_queue_is_refused_unless_both_names_are_meant(app):
+    app.queue("mial", limit=3)
+    with pytest.raises(DefinitionError, match="'mail' would run without limits"):
+        SyncHarness(app)
+    SyncHarness(app, worker=WorkerSettings(queues=("mail", "mial"))).close()
+    app.queue("mail")
+    SyncHarness(app).close()
+
+
+def test_another_queue_without_a_job_type_gets_a_warning(app, caplog):
+    app.queue("mail-bulk", limit=3)
+    SyncHarness(app).close()
+    assert "The queue mail-bulk has limits, but no job type uses it" in caplog.text
