@@ -46,7 +46,8 @@ def _view(cls: type[ViewT], row: object, **given: Any) -> ViewT:
 class QueueView:
     """A queue with its settings, and how many jobs are in each state.
 
-    `due` jobs could run now. It is exact below 5,000.
+    `due` jobs could run now. It is exact below 5,000. The limits are those in effect. `declared` has those
+    of the code, and `overrides` names those that an operator has set instead.
     """
 
     queue: str
@@ -64,6 +65,8 @@ class QueueView:
     key_rate_window: float | None
     key_rate_burst: int | None
     fair: bool
+    declared: dict[str, Any]
+    overrides: list[str]
     updated_at: Time | None
     due: int
     oldest_due: Time | None
@@ -73,7 +76,15 @@ class QueueView:
     def of(cls, queue: QueueLoad) -> Self:
         """The view of a queue."""
         depths = {state.value: count for state, count in queue.depths.items()}
-        return _view(cls, queue.settings, due=queue.due.number, oldest_due=queue.oldest_due, depths=depths)
+        return _view(
+            cls,
+            queue.settings,
+            declared=to_wire(queue.settings.declared),
+            overrides=[name.value for name in queue.settings.overridden],
+            due=queue.due.number,
+            oldest_due=queue.oldest_due,
+            depths=depths,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

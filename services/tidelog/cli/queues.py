@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.common import catch_up, current_state, read_settings
-from tidelog.cli.console import print_json, print_message, print_result, print_table
+from tidelog.cli.console import console, print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
     ActorOption,
@@ -34,13 +34,15 @@ PerKeyOption = Annotated[
 
 
 async def queues(as_json: JsonOption = False) -> None:
-    """List queues with their settings and the number of jobs in each state."""
+    """List queues with the number of jobs in each state, and their declared and overridden limits."""
+    from tidelog.admin.limit_texts import limit_texts
     from tidelog.admin.views import QueueView
 
     settings = read_settings()
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, None)
-        found = [QueueView.of(queue) for queue in await projection.queues()]
+        loads = await projection.queues()
+    found = [QueueView.of(queue) for queue in loads]
     if as_json:
         print_json({"queues": found})
         return
@@ -48,19 +50,26 @@ async def queues(as_json: JsonOption = False) -> None:
 
     states = [state.value for state in JobState]
     print_table(
-        ("queue", "partition", "paused", "limit", *states),
+        ("queue", "partition", "paused", *states),
         [
             (
                 queue.queue,
                 str(queue.partition),
                 _pause_of(queue) if queue.paused else "",
-                "" if queue.concurrency_limit is None else str(queue.concurrency_limit),
                 *(str(queue.depths[state]) for state in states),
             )
             for queue in found
         ],
-        right=("partition", "limit", *states),
+        right=("partition", *states),
     )
+    limits = [
+        (load.settings.queue, text.name.value, text.in_effect, text.declared, text.give_up or "")
+        for load in loads
+        for text in limit_texts(load.settings)
+    ]
+    if limits:
+        console().print()
+        print_table(("queue", "limit", "in effect", "declared", "to end the override"), limits)
 
 
 def _pause_of(queue: QueueView) -> str:
@@ -141,7 +150,7 @@ async def limit(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Limit how many jobs of a queue run at the same time."""
+    """Limit how many jobs of a queue run at the same time. This is an override."""
     try:
         number = None if maximum.lower() == "none" else int(maximum)
     except ValueError:
@@ -177,7 +186,7 @@ async def rate(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Limit how many jobs of a queue start in a second, minute, hour or day."""
+    """Limit how many jobs of a queue start in a second, minute, hour or day. This is an override."""
     limit, per = (None, 1.0) if maximum.lower() == "none" else _parse_rate(maximum)
     settings = read_settings()
     async with open_client(settings) as client:

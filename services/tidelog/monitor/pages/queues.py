@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidelog.admin.limit_texts import limit_texts
 from tidelog.client.building.checking import check_queue
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
@@ -104,6 +105,7 @@ async def queue(page: Page) -> Variables:
     return {
         "now": now,
         "queue": found[0],
+        "limits": limit_texts(found[0].settings),
         "chart": chart_of(page, now, name),
         "flagged": projection.read(audit.of_queues, [name], chart_start(page, now)),
         "running_now": with_arguments(page, projection.read(jobs.page, running, limit=20)),
