@@ -22,6 +22,7 @@ MOST_USED = [
     "App.client",
     "App.job",
     "App.observer",
+    "App.queue",
     "App.sync_client",
     "CallFailed",
     "Client.call",
