@@ -29,7 +29,7 @@ from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_projections.tables.large_values import INSERT
 
 if TYPE_CHECKING:
-    from tidelog.app import App
+    from tidelog.roles.worker.registry import JobRegistry
     from tidelog.settings import Settings
 
 _MAY_STORE: Final = (
@@ -50,6 +50,12 @@ _TYPES_BY_VALUE: Final = {str: "text", int: "integer", bool: "boolean", dict: "j
 
 recorders: Final[list[Callable[[Any, NewJob], None]]] = []
 """The callbacks of the open test harnesses that record jobs. The last one takes the place of Postgres."""
+
+
+class Application(Protocol):
+    """An `App`, which is in a higher layer."""
+
+    registry: JobRegistry
 
 
 class AsyncConnection(Protocol):
@@ -88,7 +94,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: App | None = None,
+    app: Application | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -101,7 +107,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: App | None = None,
+    app: Application | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -113,7 +119,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: App | None = None,
+    app: Application | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
