@@ -52,7 +52,7 @@ recorders: Final[list[Callable[[Any, NewJob], None]]] = []
 """The callbacks of the open test harnesses that record jobs. The last one takes the place of Postgres."""
 
 
-class Application(Protocol):
+class AnyApp(Protocol):
     """An `App`, which is in a higher layer."""
 
     registry: JobRegistry
@@ -94,7 +94,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: Application | None = None,
+    app: AnyApp | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -107,7 +107,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: Application | None = None,
+    app: AnyApp | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -119,7 +119,7 @@ def enqueue(
     job: JobRequest | NewJob | str,
     payload: object = None,
     *,
-    app: Application | None = None,
+    app: AnyApp | None = None,
     prefix: str | None = None,
     encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
@@ -162,7 +162,8 @@ def _catalog_of(job: JobRequest | NewJob | str, encryption: Encryption | None) -
     if not isinstance(job, str) and job.enqueue_hooks is not None:
         return Catalog(job.encryption, job.store_settings, list(job.enqueue_hooks))
     wire_name = job if isinstance(job, str) else job.wire_name
-    if (catalog := catalog_of_running_job() or catalog_of_process(wire_name, encryption)) is None:
+    to_resolve = None if isinstance(job, JobRequest) else wire_name
+    if (catalog := catalog_of_running_job() or catalog_of_process(to_resolve, encryption)) is None:
         raise InvalidCommand(
             "app",
             "this process has several applications with different job types, enqueue hooks or encryption, "

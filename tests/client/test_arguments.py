@@ -71,6 +71,7 @@ CALLS = [
         {"type": "set_key_rate_limit"},
         "rate limit of q",
     ),
+    ("reset_limits", QUEUE, {"type": "reset_limits", **QUEUE}, "reset of the limits of q"),
     ("set_fairness", {**QUEUE, "fair": True}, {**QUEUE, "fair": True}, "fairness of q"),
     (
         "put_schedule",

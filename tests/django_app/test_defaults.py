@@ -61,11 +61,11 @@ BY_NAME = """
 import django, sys
 django.setup()
 from unittest.mock import Mock
-from tidelog import outbox
+from tidelog import NewJob, outbox
 
 assert "orders.jobs" not in sys.modules
-connection = Mock(["execute"])
-print(outbox.enqueue(connection, "ship", {"address": "Elm Street"}).partition("/")[0])
+connection, job = Mock(["execute"]), ("ship", {"address": "Elm Street"})
+print(outbox.enqueue(connection, *([NewJob(*job)] if sys.argv[1:] else job)).partition("/")[0])
 outbox.enqueue(connection, "foreign", {"address": "Elm Street"})
 print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_args_list])
 """
@@ -81,12 +81,18 @@ def ship(address: str): ...
 """
 
 
-def test_a_name_finds_its_declaration_and_encryption_in_a_module_that_is_not_imported_yet(tmp_path):
-    project = project_with(tmp_path)
+@pytest.mark.parametrize(
+    ("module", "settings", "argument"),
+    [("jobs", {}, "new-job"), ("background", {"APP": "orders.background:app"}, "")],
+)
+def test_a_name_finds_its_declaration_and_encryption_in_a_module_that_is_not_imported_yet(
+    tmp_path, module, settings, argument
+):
+    project = project_with(tmp_path, **settings)
     project.write("orders/tasks.py", "")
-    project.write("orders/jobs.py", JOBS)
+    project.write(f"orders/{module}.py", JOBS)
     project.write("script.py", BY_NAME)
-    assert project.run("python script.py").splitlines() == ["shipping", "[False, False]"]
+    assert project.run(f"python script.py {argument}").splitlines() == ["shipping", "[False, False]"]
 
 
 @pytest.mark.parametrize(

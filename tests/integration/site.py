@@ -23,7 +23,7 @@ from tidelog import App, JobContext, Retry
 app = App()
 
 
-@app.job("greet")
+@app.job("greet", queue="reports")
 async def greet(ctx: JobContext, name: str) -> str:
     return f"hello {name}"
 

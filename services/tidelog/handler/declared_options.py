@@ -68,8 +68,6 @@ class DeclaredOptions:
         except (InvalidCommand, TypeError) as error:
             reason = error.message if isinstance(error, InvalidCommand) else error
             raise DefinitionError(f"The options of {self._what} are wrong: {reason}.") from None
-        if self._debounce is not None and "key" in self._keys:
-            raise DefinitionError(f"The key of {self._what} would drop the changes that its debounce needs.")
         self._needs_arguments = any(template.has_arguments for template in self._templates)
 
     @property

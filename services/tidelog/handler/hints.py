@@ -66,9 +66,20 @@ def required_secret(schema: Schema) -> str | None:
     """The path of a secret that every value has and that is dumped as asterisks, or None."""
     for path, part in _required_parts(schema, "", stop_at_serializers=True):
         serializer = part.get("serialization") or part.get("lax_schema", {}).get("serialization", {})
-        if getattr(serializer.get("function"), "__name__", "").startswith("_serialize_secret"):
+        if _masks(serializer):
             return path
     return None
+
+
+def has_secret(schema: object) -> bool:
+    """Whether any value of a schema may have a secret."""
+    if isinstance(schema, dict):
+        return _masks(schema) or any(map(has_secret, schema.values()))
+    return isinstance(schema, list | tuple) and any(map(has_secret, schema))
+
+
+def _masks(serializer: Schema) -> bool:
+    return getattr(serializer.get("function"), "__name__", "").startswith("_serialize_secret")
 
 
 def required_object(schema: Schema) -> str | None:

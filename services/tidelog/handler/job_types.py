@@ -86,9 +86,8 @@ class JobType(Generic[JobP, R_co]):
 
     def request_for(self, payload: bytes) -> JobRequest:
         """The job for a payload that was given with the wire name. Raises `InvalidArguments`."""
-        return JobRequest(
-            self.wire_name, payload, self.queue, DEFAULT_RETRY, options=self.options.of(payload)
-        )
+        request: type[JobRequest] = SecretJobRequest if self.signature.takes_secrets else JobRequest
+        return request(self.wire_name, payload, self.queue, DEFAULT_RETRY, options=self.options.of(payload))
 
     def check_fit(self, handler: HandlerSignature) -> None:
         """Raise `DefinitionError` unless a handler takes the declared arguments, and has the result."""

@@ -49,7 +49,7 @@ class ScheduleRegistry:
 
     def _resolved(self, schedule: Schedule) -> Schedule:
         try:
-            return declared_schedule(schedule, self._catalog.find(schedule.wire_name))
+            return declared_schedule(schedule, self._catalog)
         except (InvalidCommand, InvalidArguments) as error:
             reason = error.message if isinstance(error, InvalidCommand) else error
             raise DefinitionError(
@@ -64,8 +64,6 @@ class ScheduleRegistry:
 
     def add(self, schedule: Schedule) -> None:
         """Add a schedule. Raises `DefinitionError` if a different schedule has its id."""
-        if schedule.wire_name in self._catalog.job_types:
-            self._resolved(schedule)
         present = self._schedules.setdefault(schedule.schedule_id, schedule)
         if present is not schedule and (differences := _differences(present, schedule)):
             raise DefinitionError(

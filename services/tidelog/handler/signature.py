@@ -27,7 +27,15 @@ from pydantic import (
 from pydantic_core import PydanticUndefined
 
 from tidelog.handler.context import JobContext
-from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
+from tidelog.handler.hints import (
+    UNKNOWN,
+    Check,
+    Schema,
+    check_of,
+    has_secret,
+    required_object,
+    required_secret,
+)
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog.handler.strict_context import StrictContext
 from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinted_class, signature_of
@@ -159,6 +167,11 @@ class HandlerSignature:
     def takes_sets(self) -> bool:
         """Whether the type hints of the arguments have a set."""
         return _has_set(self.schema)
+
+    @cached_property
+    def takes_secrets(self) -> bool:
+        """Whether arguments may be secrets, and their type hints have one."""
+        return self._is_encrypted and has_secret(self.schema)
 
     @property
     def result_schema(self) -> Schema:

@@ -193,7 +193,7 @@ class Harness(Assertions):
             each: self._simulation.new_client(each.registry.catalog, self._codec_of(each))
             for each in producers
         } | {app: self._simulation.client}
-        self._catalogs = [each.registry.catalog for each in producers or [app]]
+        self._catalogs = [each.registry.catalog for each in (app, *producers)]
         self._served = None
         if producers:
             self._served = set((worker or WorkerSettings()).policy(app.registry.queues).queues)

@@ -6,7 +6,18 @@ import asyncio
 
 import pytest
 
-from tidelog import App, Debounce, GiveUp, InvalidCommand, JobContext, Retry, StrictContext, outbox
+from tidelog import (
+    App,
+    Debounce,
+    GiveUp,
+    InvalidCommand,
+    JobContext,
+    NewJob,
+    Retry,
+    StrictContext,
+    Workflow,
+    outbox,
+)
 from tidelog.testing import SyncHarness
 
 DEBOUNCE = Debounce("{customer}", quiet=15, at_most=100)
@@ -120,6 +131,28 @@ def test_an_enqueue_can_override_the_debounce_and_a_reschedule_ends_the_wait():
             h.enqueue(meter.job("di", 4), delay=60)
         h.run_until_idle()
     assert meter.runs == [(0, "ann", 1), (2, "bob", 2), (5, "cy", 3)]
+
+
+def test_nothing_waits_for_a_job_that_a_later_change_would_cancel():
+    meter = Meter()
+
+    @meter.app.job("caller")
+    async def caller(ctx: StrictContext, debounce: bool | None) -> None:
+        await ctx.call("meter", meter.job("ann", 1), debounce=debounce)
+
+    with pytest.raises(InvalidCommand, match="would cancel this workflow"):
+        Workflow("usage").add("meter", meter.job("ann", 1))
+    Workflow("usage").add("meter", meter.job("ann", 1), debounce=False)
+    with meter:
+        assert "Pass debounce=False" in meter.h.wait(meter.h.enqueue(caller.job(None))).terminal_cause
+        assert meter.h.wait(meter.h.enqueue(caller.job(False))).state == "Succeeded"
+
+
+def test_a_declared_key_cannot_drop_the_changes_of_a_debounce():
+    job = App().job("keyed", key="k-{customer}")(lambda customer: None).job("ann")
+    with pytest.raises(InvalidCommand, match="would drop the changes"):
+        NewJob(job, debounce=DEBOUNCE)
+    assert NewJob(job, debounce=DEBOUNCE, key=False).job_id != "default/k-ann"
 
 
 def test_a_lifetime_counts_from_the_end_of_the_quiet_time():

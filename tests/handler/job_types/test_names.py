@@ -22,6 +22,7 @@ from tidelog import (
     job_type,
     outbox,
 )
+from tidelog.admin.check.report import CheckTally
 from tidelog.encryption import Encryption, Keys
 from tidelog.testing import SyncHarness
 
@@ -74,6 +75,10 @@ def app():
     return app
 
 
+def tidelog_check(app):
+    CheckTally(app, ()).check_declarations()
+
+
 def in_workflow(h):
     workflow = Workflow("order")
     workflow.add("webhook", "send-webhook", PAYLOAD)
@@ -117,6 +122,16 @@ def test_a_job_by_name_gets_its_declared_options_and_runs(app, way):
         assert (job.state, options_of(job)) == ("Succeeded", DECLARED)
 
 
+def test_a_handler_resolves_a_new_job_in_its_own_application_beside_a_producer(app):
+    @app.job("many")
+    async def many(ctx: JobContext) -> None:
+        await ctx.client.enqueue_many([NewJob("send-webhook", PAYLOAD)])
+
+    with SyncHarness(app, App(), raise_failures=True) as h:
+        h.enqueue(many.job())
+        assert h.run_due() == 2
+
+
 def test_a_declared_tag_comes_before_that_of_a_hook(app):
     app.on_enqueue(lambda: {"tenant": "other", "request": "r1"})
     with SyncHarness(app, raise_failures=True) as h:
@@ -129,7 +144,7 @@ def test_a_declared_tag_comes_before_that_of_a_hook(app):
 
 def test_a_payload_from_which_no_key_follows_is_refused(app):
     with SyncHarness(app) as h:
-        with pytest.raises(InvalidArguments, match="tennant"):
+        with pytest.raises(InvalidArguments, match="tenant: Field required"):
             h.enqueue("send-webhook", {"tennant": "acme", "endpoint": "e1"})
         assert not h.jobs()
 
@@ -201,7 +216,20 @@ def test_a_schedule_that_would_lose_a_declared_option_is_refused(options, reason
     with pytest.raises(DefinitionError, match=reason):
         SyncHarness(app)
     with pytest.raises(DefinitionError, match=reason):
-        app.schedule("default/nightly", "0 3 * * *", "report")
+        tidelog_check(app)
+
+
+def test_a_schedule_may_choose_another_queue_of_its_application(app):
+    app.schedule("default/ping", "* * * * *", "send-webhook", PAYLOAD)
+    with SyncHarness(app) as h:
+        h.advance(60)
+        assert [(job.queue, job.order_key, job.state) for job in h.jobs()] == [("default", "e1", "Succeeded")]
+
+
+def test_the_deploy_check_finds_a_misspelt_queue_with_limits(app):
+    app.queue("webhoks", limit=1)
+    with pytest.raises(DefinitionError, match="'webhooks' would run without limits"):
+        tidelog_check(app)
 
 
 # The application of the outbox
@@ -237,8 +265,9 @@ new_app(job_types=[send])  # nothing refers to it
 app = new_app(job_types=[send])
 print(written("send", TO), written(send.job(**TO)), written("foreign", TO))
 other = App()
-print(written("send", TO), written("foreign", TO), written("foreign", TO, app=other))
+print(written("send", TO), written(send.job(**TO)), written("foreign", TO), written("foreign", TO, app=other))
 print(written("foreign", TO, encryption=app.encryption))
+print(written(send.job(**TO), app=other))
 """
 
 
@@ -246,6 +275,7 @@ def test_the_outbox_uses_the_application_of_its_process_unless_that_is_ambiguous
     done = subprocess.run([sys.executable, "-c", OUTBOX], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == [
         "acme+mail-queue acme+mail-queue acme",
-        "acme+mail-queue refused ann@",
+        "refused refused refused ann@",
         "acme",
+        "ann@+mail-queue",
     ], done.stderr

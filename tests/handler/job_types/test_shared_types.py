@@ -81,7 +81,7 @@ def test_a_producer_has_its_own_hooks_and_encryption_in_the_workers_harness():
     @job_type("shared.sign-in")
     def sign_in(password: SecretStr) -> None: ...
 
-    workers, api, careless = App(encryption=encryption), App(encryption=encryption), App()
+    workers, api, careless = App(encryption=encryption), App(encryption=encryption), App(job_types=[sign_in])
     workers.on_enqueue(lambda: {"from": "workers"})
     api.on_enqueue(lambda: {"from": "api"})
 
@@ -97,8 +97,10 @@ def test_a_producer_has_its_own_hooks_and_encryption_in_the_workers_harness():
             h.run_due()
         assert seen == [("a", "api"), ("b", "api")]
         assert {job.tags for job in h.jobs(wire_name="audit")} == {(("from", "workers"),)}
-    with SyncHarness(workers, careless), pytest.raises(InvalidCommand, match="would not be encrypted"):
-        careless.sync_client().enqueue(sign_in.job(SecretStr("c")))
+    with SyncHarness(workers, careless):
+        for job in [sign_in.job(SecretStr("c"))], ["shared.sign-in", {"password": "c"}]:
+            with pytest.raises(InvalidCommand, match="would not be encrypted"):
+                careless.sync_client().enqueue(*job)
 
 
 def test_a_producers_test_finds_a_job_that_would_never_run(workers):

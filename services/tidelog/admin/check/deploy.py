@@ -88,7 +88,7 @@ async def check_deploy(
     if isinstance(against, Shapes):
         return _check_shapes(CheckTally(app, ignored, is_shape=True), against)
     report = CheckTally(app, ignored, saves_shapes=against.save is not None, quotes_keys=against.quotes_keys)
-    report.check_declared_schedules()
+    report.check_declarations()
     reader, is_complete = _Reader(app, against, report), False
     limit = asyncio.timeout(against.seconds)
     try:
@@ -114,7 +114,7 @@ def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
         "Values: members of enums, formats such as UUIDs and dates, bounds, validators, and encryption keys.",
         *shapes.not_checked,
     ]
-    report.check_declared_schedules()
+    report.check_declarations()
     for job in shapes.jobs:
         steps = [
             StepValue(name=s.name, kind=s.kind, value=from_python(example_of(s.value))) for s in job.steps

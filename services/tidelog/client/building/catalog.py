@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 from weakref import WeakSet, WeakValueDictionary
@@ -17,12 +17,14 @@ from tidelog.client.building.enqueue_hooks import EnqueueHook
 from tidelog.client.building.job_request import JobRequest, StoreSettings, request_of, settings_of_process
 from tidelog.client.invalid import InvalidCommand
 from tidelog.encryption import Encryption
+from tidelog_events.identity import QueueName
 
 
 class Declaration(Protocol):
     """A `JobType`, which is in a higher layer."""
 
     wire_name: str
+    queue: QueueName
 
     def request_for(self, payload: bytes) -> JobRequest:
         """The job for a payload that was given with the wire name. Raises `InvalidArguments`."""
@@ -31,7 +33,7 @@ class Declaration(Protocol):
 standalone_types: Final[WeakValueDictionary[str, Declaration]] = WeakValueDictionary()
 """The job types that this process has declared without an application."""
 of_harnesses: Final[list[Sequence[Catalog]]] = []
-"""The applications that the code of a test stands for, for each open harness. The last one counts."""
+"""For each open harness, the catalogs of its application and then of its producers. The last one counts."""
 _of_process: Final[WeakSet[Catalog]] = WeakSet()
 _lock: Final = threading.Lock()
 
@@ -77,47 +79,65 @@ def add_to_process(catalog: Catalog) -> None:
 
 
 def likely_declaration(wire_name: str) -> Declaration | None:
-    """What a wire name means if only one application here has job types. Whoever sends the job checks it."""
-    catalogs = [catalog for catalog in _candidates() if catalog.job_types]
-    return catalogs[0].job_types.get(wire_name) if len(catalogs) == 1 else None
+    """What a wire name means in the open harness, or in the only application here that has job types.
+
+    Whoever sends the job checks that it is the right one.
+    """
+    if of_harnesses:
+        catalogs = of_harnesses[-1]
+    else:
+        _import_jobs_of_project()
+        catalogs = [catalog for catalog in _living() if catalog.job_types]
+        if len(catalogs) > 1:
+            return None
+    return next((each.job_types[wire_name] for each in catalogs if wire_name in each.job_types), None)
 
 
-def catalog_of_process(wire_name: str, encryption: Encryption | None) -> Catalog | None:
+def catalog_of_process(wire_name: str | None, encryption: Encryption | None) -> Catalog | None:
     """The application that a job is meant for, if the caller names none. None if that is ambiguous.
 
-    An application that has the given encryption, or else the job type, comes before the others.
+    Args:
+        wire_name: the name to resolve. None for a job that has its declaration.
+        encryption: what the caller has passed. An application that has it comes before the others.
     """
     from tidelog.settings import current_project  # pydantic takes long to import
 
-    _import_jobs_of_project()
-    if (found := _only_choice(wire_name, encryption)) is not None:
-        return found
-    if not of_harnesses and (project := current_project()) is not None:
+    if of_harnesses:
+        application, *producers = of_harnesses[-1]
+        return _only_choice(producers or [application], wire_name, encryption)
+    if (project := current_project()) is not None:
+        project.import_jobs()
         own = project.catalog()
         assert isinstance(own, Catalog)  # noqa: S101  settings are in a lower layer
-        return own
+        others = (
+            [] if wire_name in own.job_types else [each for each in _living() if wire_name in each.job_types]
+        )
+        return _only_choice([own, *others], wire_name, encryption)
+    if (found := _only_choice(_living(), wire_name, encryption)) is not None:
+        return found
     gc.collect()  # an application that nothing uses any more, as one of an earlier test, does not count
-    return _only_choice(wire_name, encryption)
+    return _only_choice(_living(), wire_name, encryption)
 
 
-def _only_choice(wire_name: str, encryption: Encryption | None) -> Catalog | None:
-    catalogs = _candidates() or [Catalog()]
+def _only_choice(
+    catalogs: Sequence[Catalog], wire_name: str | None, encryption: Encryption | None
+) -> Catalog | None:
+    """One of the catalogs, unless they differ in their hooks, their encryption or what the name means."""
     if encryption is not None:
         catalogs = [each for each in catalogs if each.encryption is encryption] or catalogs
-    first, *others = [each for each in catalogs if wire_name in each.job_types] or catalogs
-    is_same = all(
-        _effect(each, wire_name, encryption) == _effect(first, wire_name, encryption) for each in others
-    )
-    return first if is_same else None
+    knowing = [each for each in catalogs if wire_name in each.job_types]
+    chosen = next(iter(knowing or catalogs), None) or Catalog()
+    for other in catalogs:
+        if other.enqueue_hooks != chosen.enqueue_hooks:
+            return None
+        if encryption is None and other.encryption is not chosen.encryption:
+            return None
+    if wire_name is not None and len({id(each.job_types[wire_name]) for each in knowing}) > 1:
+        return None
+    return chosen
 
 
-def _effect(catalog: Catalog, wire_name: str, encryption: Encryption | None) -> Iterable[object]:
-    return catalog.job_types.get(wire_name), catalog.enqueue_hooks, encryption or catalog.encryption
-
-
-def _candidates() -> Sequence[Catalog]:
-    if of_harnesses:
-        return of_harnesses[-1]
+def _living() -> list[Catalog]:
     with _lock:
         return list(_of_process)
 

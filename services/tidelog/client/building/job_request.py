@@ -68,7 +68,7 @@ class JobRequest(Generic[R_co]):
         """Keys are never pickled, so the copy counts as secret: only a client with encryption sends it."""
         cls = type(self) if self.encryption is None else SecretJobRequest
         arguments = self.wire_name, self.payload, self.queue, self.retry, None, ...
-        return partial(cls, options=dict(self.options)), arguments
+        return partial(cls, options=dict(self.options)) if self.options else cls, arguments
 
 
 class _NoResult:

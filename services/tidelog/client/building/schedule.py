@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import copy
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
-from tidelog.client.building.catalog import Declaration
+from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
 from tidelog.client.building.job_request import JobRequest, request_of
@@ -126,6 +127,7 @@ class Schedule:
                 )
         self._fields = {"priority": DEFAULT_PRIORITY, **with_declared(self._own, job.options)}
         self._fields.pop("key", None)
+        self.has_secrets = job.has_secrets
         self._checked = self.command()
 
     @property
@@ -161,12 +163,18 @@ class Schedule:
         return f"Schedule({self.schedule_id!r}, {self.cron!r}, {self.wire_name!r})"
 
 
-def declared_schedule(schedule: Schedule, declaration: Declaration | None) -> Schedule:
-    """If a schedule was made from a wire name, the schedule for its declaration. Raises as `Schedule`."""
-    if declaration is None or (request := schedule._by_name) is None:  # noqa: SLF001
+def declared_schedule(schedule: Schedule, catalog: Catalog) -> Schedule:
+    """If a schedule was made from a wire name, the schedule for its declaration. Raises as `Schedule`.
+
+    Its id may choose another queue of the application, as an enqueue may.
+    """
+    if (by_name := schedule._by_name) is None or (declaration := catalog.find(by_name.wire_name)) is None:  # noqa: SLF001
         return schedule
+    request = declaration.request_for(by_name.payload)
+    if any(each.queue == schedule.queue for each in catalog.job_types.values()):
+        request = replace(request, queue=schedule.queue)
     declared = copy(schedule)
-    declared._declare(declaration.request_for(request.payload))  # noqa: SLF001
+    declared._declare(request)  # noqa: SLF001
     return declared
 
 

@@ -32,7 +32,7 @@ class ScheduleMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         if self._catalog is not None:
-            schedule = declared_schedule(schedule, self._catalog.find(schedule.wire_name))
+            schedule = declared_schedule(schedule, self._catalog)
         command = schedule.command(actor=actor, command_id=command_id)
         command = encrypted_schedule(self.codec, command, has_secrets=schedule.has_secrets)
         command = await stored_command(self.codec, command)
