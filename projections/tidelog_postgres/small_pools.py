@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import Final
 
 SMALL_POOL_CONNECTIONS: Final = 3
@@ -21,40 +22,68 @@ _HURRY_SECONDS: Final = 3.0
 _STUCK_SECONDS: Final = 2.0
 
 
+@dataclass(slots=True, eq=False)
+class _Permit:
+    """The block of one statement."""
+
+    acquire: Callable[[_Permit], Awaitable[None]]
+    release: Callable[[_Permit], None]
+
+    async def __aenter__(self) -> None:
+        await self.acquire(self)
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release(self)
+
+
 class StatementLimiter:
-    """A semaphore that lets few statements of a pool run concurrently. Use it on one event loop."""
+    """A semaphore that lets few statements of a pool run concurrently. Use it on one event loop.
+
+    Every statement passes it, so its cost counts: one that need not wait gets no timer and no generator.
+    """
 
     def __init__(self, permits: int) -> None:
         self._permits = asyncio.Semaphore(permits)
+        self._expiries: dict[_Permit, float] = {}
+        """The permits that are taken, the oldest first, and when each of them is taken back."""
+        self._timer: asyncio.TimerHandle | None = None
         self._hurries_until = 0.0
 
     def hurry(self) -> None:
         """For a few seconds, let no statement wait for a permit."""
         self._hurries_until = time.monotonic() + _HURRY_SECONDS
 
-    @asynccontextmanager
-    async def permit(self) -> AsyncIterator[None]:
+    def permit(self) -> AbstractAsyncContextManager[None]:
         """Wait for a permit, or continue without one after a while. A slow block loses its permit."""
-        has_permit = False
+        return _Permit(self._acquire, self._release)
 
-        def release() -> None:
-            nonlocal has_permit
-            if has_permit:
-                has_permit = False
-                self._permits.release()
+    async def _acquire(self, permit: _Permit) -> None:
+        if await self._wait_for_permit():
+            self._expiries[permit] = time.monotonic() + _PATIENCE_SECONDS
+            if self._timer is None:
+                self._expire_permits()
 
-        if not self._permits.locked():  # this saves most statements a timer
-            has_permit = await self._permits.acquire()
-        elif time.monotonic() >= self._hurries_until:
+    def _release(self, permit: _Permit) -> None:
+        if self._expiries.pop(permit, None) is not None:
+            self._permits.release()
+
+    async def _wait_for_permit(self) -> bool:
+        if not self._permits.locked():
+            return await self._permits.acquire()
+        if time.monotonic() >= self._hurries_until:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_PATIENCE_SECONDS):
-                    has_permit = await self._permits.acquire()
-        timer = asyncio.get_running_loop().call_later(_PATIENCE_SECONDS, release)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            release()
+                    return await self._permits.acquire()
+        return False
+
+    def _expire_permits(self) -> None:
+        """Take back the permits of slow statements, and set the timer for the oldest other one."""
+        self._timer = None
+        for permit, expiry in list(self._expiries.items()):
+            if (seconds := expiry - time.monotonic()) > 0:
+                self._timer = asyncio.get_running_loop().call_later(seconds, self._expire_permits)
+                return
+            self._release(permit)
 
 
 class Places:
