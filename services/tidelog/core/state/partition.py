@@ -34,7 +34,7 @@ from tidelog.core.state.queue import ClaimKey, OrderLines, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.state.silences import Silences
-from tidelog.core.state.timers import Timers
+from tidelog.core.state.timers import Timers, earliest
 from tidelog.core.state.turns import KeyBuckets, Turns
 from tidelog_events.commands import RecordStep, WatchJob
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of, queue_of
@@ -245,8 +245,7 @@ class PartitionState:
 
     def next_lease_timer(self) -> Instant | None:
         """The earliest of the timers that go by `lease_time`."""
-        firsts = self.lease_timers.first(), self.extra_timers.first()
-        return min((first for first in firsts if first is not None), default=None)
+        return earliest(self.lease_timers.first(), self.extra_timers.first())
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""

@@ -14,6 +14,13 @@ MIN_STALE: Final = 64
 """A heap with fewer stale entries is not rebuilt."""
 
 
+def earliest(one: Instant | None, other: Instant | None) -> Instant | None:
+    """The earlier of two timers, where None is a timer that is not set."""
+    if one is None or other is None:
+        return other if one is None else one
+    return min(one, other)
+
+
 class Timers(Generic[K]):
     """One timer for each key. Timers that are due together fire in the order of their keys."""
 
