@@ -60,7 +60,6 @@ def release_unstarted(
     """Take back leased jobs as if their worker had released them at once. They keep their places."""
     as_report = Report(actor=actor, worker_id=worker_id, outcomes=[])
     for job in jobs:
-        decision.size += job.size
         row = ReturnedOutcome(job_id=job.job_id, attempt=job.attempt, next_due=job.due_time, unstarted=True)
         _apply_to(decision, as_report, job, row, {})
 
@@ -85,13 +84,13 @@ def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[Job
     job = leased_job(decision, command.worker_id, row)
     if job is None:
         return RowResult.STALE_LEASE
-    decision.size += job.size
     return _apply_to(decision, command, job, row, messages)
 
 
 def _apply_to(
     decision: Decision, command: Report, job: Job, row: Outcome, messages: dict[JobId, str]
 ) -> RowResult:
+    decision.size += job.size
     is_progress = _is_progress(row)
     decision.state.parking.note_outcome(job.queue, command.worker_id, is_progress=is_progress)
     if is_progress:
