@@ -82,6 +82,10 @@ def _has_failed(task: asyncio.Task[int]) -> bool:
     return task.cancelled() or task.exception() is not None
 
 
+def _one_or_all(partition: Partition | None, count: Callable[[], int]) -> list[Partition]:
+    return list(map(Partition, range(count()))) if partition is None else [partition]
+
+
 _shown_as_of: Final[defaultdict[tuple[str, str, Partition], float]] = defaultdict(lambda: -inf)
 """By the address of the tables, the topic and the partition: the latest time whose events the tables show.
 
@@ -137,10 +141,9 @@ class LogCatchUp:
     async def wait(self, partition: Partition | None, since: float, timeout: float) -> None:
         """Wait until the tables show what the log had at the time `since`."""
         projection = await self._open_tables()
-        wanted = map(Partition, range(self._partitions())) if partition is None else [partition]
         waits = [
             self._wait_for(projection, each, since, timeout)
-            for each in wanted
+            for each in _one_or_all(partition, self._partitions)
             if _shown_as_of[projection.address, self._topic, each] < since
         ]
         await (waits[0] if len(waits) == 1 else gather(waits))  # a task would cost more
@@ -190,7 +193,7 @@ class EnqueueCatchUp:
 
     async def of_all_clients(self, partition: Partition | None, since: float, timeout: float) -> None:
         """Wait for the enqueues that had returned to any client at the time `since`."""
-        wanted = map(Partition, range(self._partitions())) if partition is None else [partition]
+        wanted = _one_or_all(partition, self._partitions)
         began = time.monotonic()
         await gather(self._ping(each, since, began, timeout) for each in wanted)
 
