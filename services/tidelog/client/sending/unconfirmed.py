@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import Final, NamedTuple
 
+from tidelog.log.command_headers import CAN_WAIT
+from tidelog.log.port import NewRecord
 from tidelog_events.identity import CommandId, JobId, Partition, QueueName, queue_of
 from tidelog_events.replies import Reply, Result
 
@@ -43,17 +47,27 @@ class UnconfirmedEnqueues:
         """Whether another enqueue may go ahead."""
         return now - self._answered.get(partition, -inf) < _MAX_LEAD_SECONDS and not self._has_met_refusal
 
-    def is_streaming(self, now: float) -> bool:
+    @contextmanager
+    def sending(
+        self, command_id: CommandId, job_id: JobId, record: NewRecord, now: float
+    ) -> Iterator[NewRecord]:
+        """Yield the record to append for an enqueue, and expect its reply unless the block fails."""
+        if self._is_streaming(now):
+            record = record._replace(headers=(*record.headers, CAN_WAIT))
+        self._recent.append(now)
+        if command_id not in self._enqueues:  # the same job may be on its way already
+            self._enqueues[command_id] = _Enqueue(Partition(record.partition), job_id, now, asyncio.Future())
+        try:
+            yield record
+        except BaseException:
+            self._remove(command_id)
+            raise
+
+    def _is_streaming(self, now: float) -> bool:
         """Whether enqueues follow each other so closely that they should share their transactions."""
         return len(self._recent) == _STREAM_ENQUEUES and now - self._recent[0] < _STREAM_SECONDS
 
-    def add(self, command_id: CommandId, partition: Partition, job_id: JobId, now: float) -> None:
-        """An enqueue is sent. The same job may be on its way already."""
-        self._recent.append(now)
-        if command_id not in self._enqueues:
-            self._enqueues[command_id] = _Enqueue(partition, job_id, now, asyncio.Future())
-
-    def remove(self, command_id: CommandId | None) -> None:
+    def _remove(self, command_id: CommandId | None) -> None:
         """Expect no reply to an enqueue any more."""
         if (enqueue := self._enqueues.pop(command_id, None)) is not None:
             enqueue.confirmed.set_result(None)
@@ -66,7 +80,7 @@ class UnconfirmedEnqueues:
         """Take a reply, if it is for one of these enqueues."""
         if (enqueue := self._enqueues.get(reply.command_id)) is None:
             return
-        self.remove(reply.command_id)
+        self._remove(reply.command_id)
         self.note_answer(reply.partition, enqueue.sent_at)
         if reply.result not in (Result.OK, Result.DUPLICATE):
             self._has_met_refusal = True
@@ -81,7 +95,7 @@ class UnconfirmedEnqueues:
         """A command that was sent at this time has its reply, so the earlier replies were lost."""
         for command_id, enqueue in list(self._enqueues.items()):
             if enqueue.partition == partition and enqueue.sent_at < sent_at:
-                self.remove(command_id)
+                self._remove(command_id)
 
     async def wait(self, subject: JobId | QueueName | None, timeout: float) -> set[Partition]:
         """Wait for the reply about one job, for those about a queue, or for all.
