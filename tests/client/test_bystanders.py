@@ -7,6 +7,7 @@ from tests.client.core_engine import REPLY_PARTITIONS, TOPICS, until
 from tests.log.memory.log import MemoryReader
 
 from tidelog.client.client import Client
+from tidelog.client.sending import unconfirmed
 from tidelog.log.port import LogUnavailable, NewRecord
 from tidelog.roles.worker.worker import new_worker_id
 from tidelog_events.identity import partition_of
@@ -69,6 +70,24 @@ async def test_a_call_that_waits_keeps_the_client_reading(log, client, engine, r
     await reply_to_others(log, client, 10)
     assert await enqueuing in engine.jobs
     assert len(read) == 11
+
+
+async def test_the_lost_reply_to_an_enqueue_that_has_returned_keeps_a_client_reading_only_for_a_while(
+    log, client, engine, read, monkeypatch
+):
+    for name in ("_MAX_LEAD_SECONDS", "_OVERDUE_SECONDS"):
+        monkeypatch.setattr(unconfirmed, name, 3_600)
+    monkeypatch.setattr("tidelog.client.sending.dispatcher._NEW_KEY_SECONDS", 3_600)
+    await client.enqueue("x")
+    engine.lose(1)
+    job_id = await client.enqueue("x")
+    await until(lambda: job_id in engine.jobs)
+    await reply_to_others(log, client, 10)
+    assert [record.key for record in read].count(b"other") == 10
+
+    monkeypatch.setattr(unconfirmed, "_OVERDUE_SECONDS", 0)
+    await reply_to_others(log, client, 10)
+    assert [record.key for record in read].count(b"other") == 11
 
 
 @pytest.mark.parametrize("method", ["end_offset", "reader"])

@@ -19,6 +19,8 @@ _logger: Final = logging.getLogger("tidelog.client.client")
 
 _MAX_LEAD_SECONDS: Final = 1.0
 """How far a caller may be ahead of an engine. So it soon notices a dead or slow one."""
+_OVERDUE_SECONDS: Final = 30.0
+"""A later reply is probably lost. Reads do not rely on it, because they ping the engine instead."""
 _STREAM_ENQUEUES: Final = 10
 _STREAM_SECONDS: Final = 0.05
 
@@ -40,8 +42,10 @@ class UnconfirmedEnqueues:
         self._recent: deque[float] = deque(maxlen=_STREAM_ENQUEUES)
         self._has_met_refusal = False
 
-    def __bool__(self) -> bool:
-        return bool(self._enqueues)
+    def expects_reply(self, now: float) -> bool:
+        """Whether the client should keep reading its replies for these enqueues."""
+        newest = next(reversed(self._enqueues.values()), None)
+        return newest is not None and now - newest.sent_at < _OVERDUE_SECONDS
 
     def may_grow(self, partition: Partition, now: float) -> bool:
         """Whether another enqueue may go ahead."""
