@@ -11,6 +11,8 @@ import asyncio
 import os
 import time
 from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -46,9 +48,15 @@ async def read(ctx: JobContext, job_id: str | None) -> None:
         raise LookupError(job_id)
 
 
+@app.job("list", queue=QUEUE)
+async def list_jobs(ctx: JobContext, queue: str | None) -> None:
+    """Read the first job of a queue, or of all."""
+    await ctx.client.jobs(queue=queue).page(limit=1)
+
+
 class _Backlog(NamedTuple):
     title: str
-    job_id: str | None
+    job: Callable[[], NewJob]
 
 
 class _Drain(NamedTuple):
@@ -68,11 +76,13 @@ async def _backlogs(site: Installation) -> list[_Backlog]:
     failed = await site.client.enqueue(read.job(None), delay=86_400)
     await site.client.cancel(failed)
     return [
-        _Backlog("no read", None),
-        _Backlog("a job that has succeeded", succeeded),
-        _Backlog("a waiting job in a quiet partition", far),
-        _Backlog("a cancelled job in the backlog's partition", failed),
-        _Backlog("a waiting job in the backlog's partition", near),
+        _Backlog("a list of a queue in a quiet partition", partial(list_jobs.job, other)),
+        _Backlog("a list of all queues", partial(list_jobs.job, None)),
+        _Backlog("no read", partial(read.job, None)),
+        _Backlog("a job that has succeeded", partial(read.job, succeeded)),
+        _Backlog("a waiting job in a quiet partition", partial(read.job, far)),
+        _Backlog("a cancelled job in the backlog's partition", partial(read.job, failed)),
+        _Backlog("a waiting job in the backlog's partition", partial(read.job, near)),
     ]
 
 
@@ -80,8 +90,7 @@ async def _drain(
     site: Installation, worker: RunningRole, projector: RunningProjector, backlog: _Backlog, jobs: int
 ) -> _Drain:
     await site.client.pause_queue(QUEUE)
-    new = [NewJob("read", {"job_id": backlog.job_id}, queue=QUEUE) for _ in range(jobs)]
-    await site.client.enqueue_many(new, timeout=300)
+    await site.client.enqueue_many([backlog.job() for _ in range(jobs)], timeout=300)
     await projector.reach(await site.end_offset(site.topics.transitions))
     watch = await site.watch()
     worker_used, projector_used = worker.cpu_seconds, projector.role.cpu_seconds
