@@ -20,6 +20,7 @@ from tidelog.inspection.lag import end_of_events
 from tidelog.log.address import open_log
 from tidelog_events.identity import partition_of
 from tidelog_projections.projection import Projection
+from tidelog_projections.read import queries
 from tidelog_projections.wakeups import HOLDING_LOCK
 
 PARTITIONS = 3
@@ -320,6 +321,46 @@ async def test_the_handlers_of_a_claim_and_the_events_of_a_read_share_a_catch_up
             async with site.observer("read"):
                 await until(lambda: len(seen) == 80, BOUND)
         assert 2 <= len(lookups) < 10
+
+
+async def test_reads_after_a_catch_up_share_their_query_and_still_see_changes(postgres_dsn, monkeypatch):
+    """An extra job starts after the catch-up of its claim, so all of its reads are such reads."""
+    async with installation(postgres_dsn, postgres_dsn) as site:
+        seen, statements = [], []
+
+        def count(name):
+            query = getattr(queries, name)
+
+            def counting(*args, **options):
+                statements.append(name)
+                return query(*args, **options)
+
+            monkeypatch.setattr(queries, name, counting)
+
+        @site.app.job("read", queue=NEAR)
+        async def read(ctx: JobContext, job_id: str) -> None:
+            await ctx.client.get(job_id)
+            count("job")
+            count("jobs")
+            await asyncio.gather(*(ctx.client.get(job_id) for _ in range(20)))
+            seen.append(len(statements))
+
+            async def is_cancelled():
+                return (await ctx.client.get(job_id)).state == "Cancelled"
+
+            await cancelled.wait()
+            await until(is_cancelled, BOUND)
+            seen.append("Cancelled")
+
+        cancelled = asyncio.Event()
+        async with site.projector(HOUR), site.worker():
+            job_id = await site.client.enqueue(site.export.job(), key="waiting", delay=HOUR)
+            await site.client.enqueue(read.job(job_id))
+            assert await first(seen) == 1
+            await until_held_back(site, job_id, "Scheduled")
+            await site.client.cancel(job_id)
+            cancelled.set()
+            assert await first(seen) == "Cancelled"
 
 
 async def test_a_process_that_creates_its_schemas_again_relies_on_no_earlier_offset(postgres_dsn):

@@ -125,16 +125,19 @@ class LogCatchUp:
     ) -> JobRecord | None:
         """A job as it was at the time `since` or later. A success is final, so it needs no catch-up.
 
-        The handlers of a backlog share these queries, which makes up for the cost of their catch-up.
+        The handlers of a backlog share these queries, which makes up for the cost of their catch-up. So do
+        extra jobs, which start when their claim has caught up already.
         """
         projection = await self._open_tables()
-        if since <= _shown_as_of[projection.address, self._topic, partition]:
-            return await projection.job(job_id, timeout=0)
+        has_caught_up = since <= _shown_as_of[projection.address, self._topic, partition]
         reached = self._reached.get(partition)
         job = await projection.job_as_is(job_id)
         if job is not None and job.state is JobState.SUCCEEDED:
             return job
-        if await self._wait_for(projection, partition, since, timeout) != reached:
+        if has_caught_up:
+            if job is not None and not job.state.is_terminal:
+                await projection.wake()  # the handler may be polling
+        elif await self._wait_for(projection, partition, since, timeout) != reached:
             job = await projection.job_as_is(job_id)
         return job or await projection.job(job_id, timeout=0)
 
