@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import typer
 from tests.releases.checkout import extract
@@ -32,7 +32,7 @@ from bench.installation import (
     running,
 )
 from bench.jobs import QUEUE
-from tidelog import App, JobContext, NewJob
+from tidelog import App, JobContext, JobRequest
 from tidelog_events.identity import QueueName, partition_of
 
 _PACKAGES = ("services", "events", "projections")
@@ -56,7 +56,7 @@ async def list_jobs(ctx: JobContext, queue: str | None) -> None:
 
 class _Backlog(NamedTuple):
     title: str
-    job: Callable[[], NewJob]
+    job: Callable[[], JobRequest[Any]]
 
 
 class _Drain(NamedTuple):
