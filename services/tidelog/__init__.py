@@ -12,8 +12,9 @@ if TYPE_CHECKING:
     from tidelog.app import App
     from tidelog.client.batch import Batch
     from tidelog.client.building.debounce import Debounce
+    from tidelog.client.building.job_options import Signal
     from tidelog.client.building.job_request import JobRequest
-    from tidelog.client.building.newjob import NewJob, Signal
+    from tidelog.client.building.newjob import NewJob
     from tidelog.client.building.schedule import Schedule
     from tidelog.client.building.workflow import Repair, Workflow
     from tidelog.client.client import Client
@@ -215,6 +216,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.following",
     "tidelog.client.lists.bulk_actions",
     "tidelog.client.lists.job_query",
+    "tidelog.client.building.job_options",
     "tidelog.client.building.newjob",
     "tidelog.client.building.debounce",
     "tidelog.client.building.schedule",

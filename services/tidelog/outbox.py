@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
 
 from tidelog.client.building.catalog import Catalog, catalog_of_process
 from tidelog.client.building.enqueue_hooks import tags_from
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import JobRequest, request_of
-from tidelog.client.building.newjob import JobOptions, NewJob, declared_job, new_job, with_store
+from tidelog.client.building.newjob import NewJob, declared_job, new_job, with_store
 from tidelog.client.invalid import InvalidCommand
 from tidelog.client.sending.encoding import encrypted_for_outbox, stored_for_outbox
 from tidelog.encryption import Encryption

@@ -10,7 +10,7 @@ import pytest
 
 import tidelog
 from tidelog import App, JobContext, JobState, Retry, Signal
-from tidelog.client.building.newjob import JobOptions
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.lists.job_query import BulkOptions
 from tidelog.testing import Harness, WorkerSettings
 

@@ -9,7 +9,7 @@ import pytest
 from tests.client.core_engine import TOPICS
 
 from tidelog import App, Debounce, NewJob, Retry, Settings, Signal, TidelogError
-from tidelog.client.building.newjob import JobOptions
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.client import Client
 from tidelog.client.sending import unconfirmed
 from tidelog_events.bounds import MAX_JSON_DEPTH, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS

@@ -14,7 +14,7 @@ from tests.events.samples import TRANSITIONS
 
 import tidelog
 from tidelog import Client, NewJob
-from tidelog.client.building.newjob import CallOptions, JobOptions
+from tidelog.client.building.job_options import CallOptions, JobOptions
 from tidelog.client.errors import WITHOUT_EFFECT
 from tidelog.core.state.entities import HeldCommand
 from tidelog.log.postgres.session import read_schema

@@ -9,8 +9,9 @@ from typing import Final, Self, Unpack
 
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.enqueue_hooks import EnqueueHook, runs_hooks, tags_from
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import JobOptions, NewJob, job_to_send
+from tidelog.client.building.newjob import NewJob, job_to_send
 from tidelog.client.errors import Duplicate, InvalidCommand, NotOpen
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.many import submit_many, submit_one, without_blocking

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from tidelog.client.batch import Batch
 from tidelog.client.blocking import call_and_wait, timeout_of
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, OutputT
-from tidelog.client.building.newjob import JobOptions, NewJob
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.lists.job_query import JobList

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypedDict
 
 from tidelog.client.building.debounce import Debounce, encoded_debounce
+from tidelog.client.building.job_options import PriorityName, TagLike, encoded_tags, priority_number
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, PriorityName, TagLike, encoded_tags, priority_number
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import InvalidCommand
 from tidelog.handler.signature import DefinitionError, HandlerSignature, InvalidArguments, PayloadUndecodable
 from tidelog.handler.templates import Template

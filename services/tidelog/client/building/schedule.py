@@ -11,15 +11,15 @@ from typing import Final
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
-from tidelog.client.building.job_request import JobRequest, request_of
-from tidelog.client.building.newjob import (
+from tidelog.client.building.job_options import (
     PriorityName,
     TagLike,
     encoded_tags,
-    named_policy,
     priority_number,
     with_declared,
 )
+from tidelog.client.building.job_request import JobRequest, request_of
+from tidelog.client.building.newjob import named_policy
 from tidelog.client.invalid import InvalidCommand, shown
 from tidelog.retry import Retry
 from tidelog_events.commands import PutSchedule

@@ -7,8 +7,9 @@ from types import MappingProxyType
 from typing import NamedTuple, Unpack
 
 from tidelog.client.building.ids import new_id
+from tidelog.client.building.job_options import WorkflowJobOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, WorkflowJobOptions
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import InvalidCommand
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.states import DependencyMode

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, cast, get_args
 
 from tidelog.client.building.checking import check_actor, check_data_key, check_job_id
-from tidelog.client.building.newjob import due_instant
+from tidelog.client.building.job_options import due_instant
 from tidelog.client.errors import DEFAULT_TIMEOUT, Duplicate, InvalidCommand
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.rerun import checked_copy, enqueue_copy

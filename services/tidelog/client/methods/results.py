@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 from tidelog.client.blocking import returns_output
 from tidelog.client.building.checking import check_job_id
 from tidelog.client.building.enqueue_hooks import runs_hooks
+from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import CalledAsyncJob, CalledJob, JobRequest, OutputT
-from tidelog.client.building.newjob import JobOptions, NewJob
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     ClientClosed,

@@ -14,8 +14,8 @@ from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
 
+from tidelog.client.building.job_options import CallOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import CallOptions
 from tidelog.handler.cursor import Cursor
 from tidelog.handler.django_connections import connections_in_atomic
 from tidelog.handler.durable.attempt import StrictAttempt

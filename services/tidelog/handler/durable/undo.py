@@ -6,8 +6,9 @@ from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
+from tidelog.client.building.job_options import CallOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import CallOptions, NewJob
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import NeedsEncryption, shown
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.calls import CallTries

@@ -18,15 +18,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import (
-    FollowUpOptions,
-    KeyOption,
-    NewJob,
-    entry_with_payload,
-    follow_up_entry,
-    for_store,
-)
+from tidelog.client.building.newjob import NewJob, entry_with_payload, follow_up_entry, for_store
 from tidelog.client.sending.encoding import stored_jobs
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import UnroutableJob
