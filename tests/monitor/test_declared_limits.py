@@ -38,7 +38,8 @@ def test_an_override_is_shown_with_the_command_that_ends_it(site):
         "rate declared 1/h",
         "fair declared off",
     ):
-        assert installation.run(*override.split()).exit_code == 0
+        done = installation.run(*override.split())
+        assert (done.exit_code, "no override" in done.stderr) == (0, False)
     rows = rows_of_limits(installation)
     assert rows["limit"] == ["2", "20", "tidelog limit declared 20"]
     with site.api("declared", "view") as api, site.browser() as browser:
@@ -51,5 +52,6 @@ def test_an_override_is_shown_with_the_command_that_ends_it(site):
     for name in shown["overrides"]:
         command = rows[name][2]
         assert f"<code>{command}</code>" in page
-        assert installation.run(*shlex.split(command)[1:]).exit_code == 0
+        done = installation.run(*shlex.split(command)[1:])
+        assert (done.exit_code, "so it is no override" in done.stderr) == (0, name != "rate")
     assert rows_of_limits(installation) == declared

@@ -12,13 +12,14 @@ from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import PRIORITY_STEP
-from tidelog_events.states import STATE_ORDINALS, JobState
+from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, JobState
 from tidelog_postgres.statements import names
 from tidelog_projections.read import archive, queries
 from tidelog_projections.read.access import READABLE_NOTES, READABLE_STEPS, Readable
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
 from tidelog_projections.read.calls import CallTree, call_tree
+from tidelog_projections.read.job_traits import Trait, having
 from tidelog_projections.read.order import OrderLine, order_line
 from tidelog_projections.read.program import JobOperation, program
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
@@ -102,6 +103,7 @@ class JobDiagnostics:
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
         replaced: an older job with its unique key that holds it back, if it is scheduled.
+        is_superseded: whether it has failed, and is an older change of a debounce.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: the hanging handlers of the queue, if the job is scheduled.
         operations: its steps, waits, calls and races, unless it has succeeded. Nothing is decrypted.
@@ -125,6 +127,7 @@ class JobDiagnostics:
     members: MembersLeft | None = None
     line: OrderLine | None = None
     replaced: JobId | None = None
+    is_superseded: bool = False
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
     operations: tuple[JobOperation, ...] = ()
@@ -222,6 +225,9 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         replaced = await connection.fetchval(
             _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller), is_debounced
         )
+    is_superseded = False
+    if job.state in REQUEUEABLE_STATES and job.unique_key is not None:
+        is_superseded = bool(await having(connection, Trait.SUPERSEDED, [job.job_id]))
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()
     if job.state is JobState.SCHEDULED:
@@ -252,6 +258,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         line=await order_line(connection, job),
         calls=await call_tree(connection, job) if with_steps else CallTree(),
         replaced=replaced,
+        is_superseded=is_superseded,
         ahead=ahead,
         hanging=hanging,
         operations=tuple(operations),

@@ -20,6 +20,9 @@ from tidelog.cli.options import (
 )
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog_events.errors import TidelogError
+from tidelog_events.identity import QueueName
+from tidelog_events.instants import from_seconds
+from tidelog_events.limits import LimitName, LimitValue, Rate
 from tidelog_events.spellings import parse_rate
 
 if TYPE_CHECKING:
@@ -80,7 +83,7 @@ async def check_queue(settings: Settings, queue: str) -> None:
     """Print a message if no worker serves the queue, because its name may be wrong."""
     from tidelog.inspection.active_workers import ACTIVE_SECONDS, active_workers
     from tidelog.log.port import TopicPartition
-    from tidelog_events.identity import QueueName, partition_of
+    from tidelog_events.identity import partition_of
 
     topic, name = settings.topics.commands, QueueName(queue)
     with suppress(TidelogError):  # the command itself has succeeded
@@ -91,6 +94,20 @@ async def check_queue(settings: Settings, queue: str) -> None:
             print_message(
                 f"tidelog: no worker has claimed jobs from the queue {queue} in the last {ACTIVE_SECONDS} s. "
                 "Is the name right? If so, none serves it, or all are busy with queues that they prefer."
+            )
+
+
+async def _say_if_declared(settings: Settings, queue: str, name: LimitName, value: LimitValue) -> None:
+    """Print a message if an operator has set the declared value."""
+    from tidelog_projections.read.queues import loads
+
+    with suppress(TidelogError):  # the command itself has succeeded
+        async with open_projection(settings) as projection:
+            found = await projection.read(loads, None, QueueName(queue))
+        if value and any(load.settings.declared.value_of(name) == value for load in found):
+            print_message(
+                f"tidelog: that is the declared {name} of {queue}, so it is no override, and changes with "
+                "the declaration. To hold it, set another value."
             )
 
 
@@ -150,7 +167,10 @@ async def limit(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Limit how many jobs of a queue run at the same time. This is an override."""
+    """Limit how many jobs of a queue run at the same time.
+
+    Any value but the declared one is an override, which outlasts deploys.
+    """
     try:
         number = None if maximum.lower() == "none" else int(maximum)
     except ValueError:
@@ -160,6 +180,7 @@ async def limit(
         change = client.set_key_limit if per_key else client.set_concurrency_limit
         await change(queue, number, actor=actor, timeout=timeout)
     print_result("Ok", {"queue": queue, "limit": number}, as_json=as_json)
+    await _say_if_declared(settings, queue, LimitName.KEY_LIMIT if per_key else LimitName.LIMIT, number)
     await check_queue(settings, queue)
 
 
@@ -186,7 +207,10 @@ async def rate(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Limit how many jobs of a queue start in a second, minute, hour or day. This is an override."""
+    """Limit how many jobs of a queue start in a second, minute, hour or day.
+
+    Any value but the declared one is an override, which outlasts deploys.
+    """
     limit, per = (None, 1.0) if maximum.lower() == "none" else _parse_rate(maximum)
     settings = read_settings()
     async with open_client(settings) as client:
@@ -194,6 +218,8 @@ async def rate(
             queue, limit, per=per, burst=burst, per_key=per_key, actor=actor, timeout=timeout
         )
     print_result("Ok", {"queue": queue, "limit": limit}, as_json=as_json)
+    value = None if limit is None else Rate(limit, from_seconds(per), burst or limit)
+    await _say_if_declared(settings, queue, LimitName.KEY_RATE if per_key else LimitName.RATE, value)
     await check_queue(settings, queue)
 
 
@@ -212,4 +238,5 @@ async def fair(
     async with open_client(settings) as client:
         await client.set_fairness(queue, is_fair, actor=actor, timeout=timeout)
     print_result("Ok", {"queue": queue, "fair": is_fair}, as_json=as_json)
+    await _say_if_declared(settings, queue, LimitName.FAIR, is_fair)
     await check_queue(settings, queue)

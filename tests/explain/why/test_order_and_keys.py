@@ -65,6 +65,20 @@ async def test_a_debounced_job_names_the_half_done_job_that_it_waits_for(session
     assert (reason.code, reason.details["job_id"]) == ("awaiting_replaced", old)
 
 
+async def test_an_older_change_of_a_debounce_is_not_to_be_requeued(session):
+    job_ids = []
+    for _ in range(2):
+        job_ids.append(
+            await session.client.enqueue("w", queue="bank", debounce=Debounce("a", quiet=0, at_most=0))
+        )
+        await session.report(await session.run(job_ids[-1]), "Failure", error="down", next_due=None)
+        await session.until(job_ids[-1], JobState.DEAD_LETTERED)
+    older, newer = [(await session.why(job_id)).sentence for job_id in job_ids]
+    assert f"`tidelog purge {job_ids[0]}`" in older
+    assert "`tidelog requeue" not in older
+    assert f"`tidelog requeue {job_ids[1]}`" in newer
+
+
 async def test_a_job_that_its_deadline_has_dead_lettered_names_the_option_to_cancel_it(session):
     job_id = await session.client.enqueue("w", queue="bank")
     await session.report(await session.run(job_id), "Failure", error=UNFINISHED_AT_DEADLINE, next_due=None)

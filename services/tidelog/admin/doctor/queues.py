@@ -381,8 +381,8 @@ def judge_ignored_keys(queues: Sequence[QueueName]) -> list[Finding]:
             QUEUES,
             Health.WARNING,
             f"queue {queue}: jobs have a concurrency key, but it has no effect",
-            f"Let the keys take turns: {suggest('fair', queue, 'on')}. Or limit each: "
-            f"{suggest('limit', queue, 'N', per_key=True)}.",
+            f'Let the keys take turns, with `app.queue("{queue}", fair=True)` in your code. Or limit each, '
+            "with `key_limit=N`.",
             queue=queue,
             title=f"Concurrency keys have no effect in {queue}",
             remedy=Remedy.TAKE_TURNS,

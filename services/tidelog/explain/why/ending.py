@@ -114,6 +114,12 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
         look = f" Next: {suggest('why', undos[0].job_id)}." if undos else ""
         again = repairs.requeue().advice("try again after a fix", suggest("requeue", job.job_id))
         return f" {repairs.undoing}{look} {again}"
+    if diagnostics.is_superseded and job.caller is None and not repairs.undos.pending:
+        return (
+            f"{traceback_hint(diagnostics, job)} A newer job with its unique key has superseded it, so a "
+            "requeue could overwrite that job's work with older arguments. To delete it: "
+            f"{suggest('purge', job.job_id)}."
+        )
     advice = _going_forward(diagnostics, job, repairs)
     if repairs.undos.pending:
         advice += f" {repairs.cancel().advice('go back instead', suggest('cancel', job.job_id))}"
