@@ -65,7 +65,7 @@ class QueueView:
     key_rate_window: float | None
     key_rate_burst: int | None
     fair: bool
-    declared: dict[str, Any]
+    declared: dict[str, int | bool | dict[str, int | float]]
     overrides: list[str]
     updated_at: Time | None
     due: int
