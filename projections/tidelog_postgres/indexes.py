@@ -46,6 +46,12 @@ _BLOCKED_POLLS: Final = 5
 _BUILD_SECONDS: Final = 24 * 3_600.0
 
 _IS_VALID: Final = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)"
+_VALID: Final = """
+SELECT ARRAY(
+    SELECT name FROM unnest($1::text[]) AS name
+    JOIN pg_index ON indexrelid = to_regclass(name) WHERE indisvalid
+)
+"""
 # A concurrent build or drop has this lock, or waits for it. Autovacuum has no role, and would yield.
 _BUILDER: Final = """
 SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)
@@ -83,7 +89,10 @@ class _Blocked(Exception):
 
 async def unbuilt_indexes(connection: Connection, schema: Schema) -> dict[LateIndex, IndexState]:
     """The late indexes of a schema that queries cannot use yet."""
-    states = {index: await _state(connection, index) for index in schema.late_indexes}
+    valid = await connection.fetchval(_VALID, [str(index) for index in schema.late_indexes])
+    states = {
+        index: await _state(connection, index) for index in schema.late_indexes if str(index) not in valid
+    }
     return {index: state for index, state in states.items() if state is not IndexState.VALID}
 
 

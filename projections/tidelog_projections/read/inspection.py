@@ -64,6 +64,11 @@ _SAVED_LOSSES: Final = " UNION ALL ".join(
     f"SELECT '{table}', count(*), max(saved_at) FROM tidelog.{table} HAVING count(*) > 0"
     for table in ("lost_jobs", "lost_changes")
 )
+_REJECTS: Final = """
+SELECT count(*), max(at), (
+    SELECT reason FROM tidelog.projection_rejects ORDER BY at DESC, log_offset DESC LIMIT 1
+) FROM tidelog.projection_rejects
+"""
 _FAILED_RECORDS: Final = f"""
 SELECT wire_name, queue, state, count(*) FROM (
     SELECT job_id, wire_name, queue, state, order_position FROM tidelog.jobs
@@ -258,18 +263,14 @@ async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
     losses: list[SavedLoss] = []
     with suppress(InsufficientPrivilegeError):
         losses = [SavedLoss(*row) for row in await connection.fetch(_SAVED_LOSSES)]
-    ((rejects, rejected_at),) = await connection.fetch(
-        "SELECT count(*), max(at) FROM tidelog.projection_rejects"
-    )
+    ((rejects, rejected_at, newest_reject),) = await connection.fetch(_REJECTS)
     return {
         "failing_steps": tuple(failing),
         "saved_losses": tuple(losses),
         "acknowledged_until": await acknowledged_until(connection),
         "rejects": rejects,
         "rejected_at": rejected_at,
-        "newest_reject": await connection.fetchval(
-            "SELECT reason FROM tidelog.projection_rejects ORDER BY at DESC, log_offset DESC LIMIT 1"
-        ),
+        "newest_reject": newest_reject,
         "broken_schedules": await broken(connection),
         "skipping_schedules": await skipping(connection),
         "ignoring_keys": await ignoring_keys(connection),

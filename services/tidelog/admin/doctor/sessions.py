@@ -33,15 +33,15 @@ async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Find
             asyncio.timeout(_TIMEOUT_SECONDS),
             await Projection.connect(address, retry_seconds=0) as tables,
         ):
-            await pause(others_ended, _WAIT_SECONDS + 2)  # a lock may stop the other checks themselves
-            for holder, remedy, waited in await tables.read(holders.blockers, _WAIT_SECONDS):
-                problem = f"Tidelog has waited {seconds(waited)} for a lock of {holder}"
-                findings.append(_warning(f"{tables.address}: {problem}", remedy))
             if found := await tables.read(holders.oldest_snapshot, _SNAPSHOT_SECONDS, _SNAPSHOT_TRANSACTIONS):
                 holder, statement, age = found
                 problem = f"{holder} holds an old snapshot, so vacuum is {age:,} transactions behind"
                 findings.append(_warning(f"{tables.address}: {problem}", statement))
             findings += await check_connections(tables, time.monotonic() - began + 0.1)
+            await pause(others_ended, _WAIT_SECONDS + 2)  # a lock may stop the other checks themselves
+            for holder, remedy, waited in await tables.read(holders.blockers, _WAIT_SECONDS):
+                problem = f"Tidelog has waited {seconds(waited)} for a lock of {holder}"
+                findings.append(_warning(f"{tables.address}: {problem}", remedy))
     return findings
 
 
