@@ -230,6 +230,7 @@ def test_the_deploy_check_finds_a_misspelt_queue_with_limits(app):
     app.queue("webhoks", limit=1)
     with pytest.raises(DefinitionError, match="'webhooks' would run without limits"):
         tidelog_check(app)
+    CheckTally(app, ()).check_declarations(served=["webhoks"])
 
 
 # The application of the outbox

@@ -88,7 +88,7 @@ async def check_deploy(
     if isinstance(against, Shapes):
         return _check_shapes(CheckTally(app, ignored, is_shape=True), against)
     report = CheckTally(app, ignored, saves_shapes=against.save is not None, quotes_keys=against.quotes_keys)
-    report.check_declarations()
+    report.check_declarations(against.queues)
     reader, is_complete = _Reader(app, against, report), False
     limit = asyncio.timeout(against.seconds)
     try:
