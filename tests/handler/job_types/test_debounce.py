@@ -148,6 +148,15 @@ def test_nothing_waits_for_a_job_that_a_later_change_would_cancel():
         assert meter.h.wait(meter.h.enqueue(caller.job(False))).state == "Succeeded"
 
 
+def test_a_workflow_is_refused_if_only_its_sender_knows_the_debounce():
+    meter, other = Meter(), App()
+    other.job("other")(lambda: None)  # so the name is ambiguous in this process
+    workflow = Workflow("usage")
+    workflow.add("meter", "meter", {"customer": "ann", "usage": 1})
+    with meter, pytest.raises(InvalidCommand, match="would cancel this workflow"):
+        meter.h.enqueue_many(workflow.jobs)
+
+
 def test_a_declared_key_cannot_drop_the_changes_of_a_debounce():
     job = App().job("keyed", key="k-{customer}")(lambda customer: None).job("ann")
     with pytest.raises(InvalidCommand, match="would drop the changes"):

@@ -10,7 +10,6 @@ from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_options import WorkflowJobOptions
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob
-from tidelog.client.invalid import InvalidCommand
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.states import DependencyMode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
@@ -93,12 +92,6 @@ class Workflow:
             options["member_of"] = self._job_id(member_of)
         key = f"{self.id}:{name}"
         new = NewJob(job, payload, key=key, parents=parents, workflow_id=self.id, **options)
-        if new.command().debounce is not None and options.get("debounce") is None:
-            raise InvalidCommand(
-                "debounce",
-                f"the job type {new.wire_name!r} declares a debounce, so any later change would cancel this "
-                "workflow. Pass debounce=False, or start the job as a follow-up",
-            )
         self.jobs.append(new)
         if options.get("batch"):
             self.batches.append(new.job_id)
