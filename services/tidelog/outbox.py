@@ -163,8 +163,7 @@ def _catalog_of(job: JobRequest | NewJob | str, encryption: Encryption | None) -
     if not isinstance(job, str) and job.enqueue_hooks is not None:
         return Catalog(job.encryption, job.store_settings, list(job.enqueue_hooks))
     wire_name = job if isinstance(job, str) else job.wire_name
-    to_resolve = None if isinstance(job, JobRequest) else wire_name
-    if (catalog := catalog_of_running_job() or catalog_of_process(to_resolve, encryption)) is None:
+    if (catalog := catalog_of_running_job() or catalog_of_process(wire_name, encryption)) is None:
         raise InvalidCommand(
             "app",
             "this process has several applications with different job types, enqueue hooks or encryption, "

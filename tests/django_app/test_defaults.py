@@ -95,6 +95,52 @@ def test_a_name_finds_its_declaration_and_encryption_in_a_module_that_is_not_imp
     assert project.run(f"python script.py {argument}").splitlines() == ["shipping", "[False, False]"]
 
 
+UNNAMED = """
+import django, sys
+django.setup()
+from unittest.mock import Mock
+from tidelog import InvalidCommand, job_type, outbox
+from orders.background import app
+
+@job_type("pack")
+def pack(address: str): ...
+
+@app.handle(pack)
+def handle(address: str): ...
+
+def written(*job, **options):
+    connection = Mock(["execute"])
+    try:
+        outbox.enqueue(connection, *job, **options)
+    except InvalidCommand:
+        return "refused"
+    return "plain" if "Elm Street" in str(connection.execute.call_args.args[1]) else "encrypted"
+
+print(written(pack.job("Elm Street")), written("ship", {"address": "Elm Street"}))
+print(written("foreign", "Elm Street", encryption=app.encryption))
+"""
+
+
+@pytest.mark.parametrize(
+    ("tasks", "expected"),
+    [
+        ("", "encrypted"),
+        ("from tidelog.django import app", "refused"),
+        ("from tidelog import App\nfrom orders.background import app\nother = App()", "refused"),
+    ],
+    ids=["only application", "beside the shared one", "several in the project"],
+)
+def test_the_outbox_keeps_the_encryption_of_an_application_that_the_settings_do_not_name(
+    tmp_path, tasks, expected
+):
+    project = project_with(tmp_path)
+    project.write("orders/tasks.py", tasks)
+    project.write("orders/jobs.py", "")
+    project.write("orders/background.py", JOBS)
+    project.write("script.py", UNNAMED)
+    assert project.run("python script.py").split() == [expected, expected, "encrypted"]
+
+
 @pytest.mark.parametrize(
     "edition", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (3, "2", True))]
 )

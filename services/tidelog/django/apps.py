@@ -57,11 +57,11 @@ class TidelogConfig(AppConfig):
 
         importable_job_modules()
 
-    def project_app(self) -> App:
-        """The project's application, for the outbox."""
-        from tidelog.django.project import project_app
+    def project_apps(self) -> list[App]:
+        """The project's applications, for the outbox."""
+        from tidelog.django.project import project_apps
 
-        return project_app()
+        return project_apps()
 
     def print_records_once(self) -> None:
         """Adapt Django's console handler to the logging of Tidelog's own processes."""

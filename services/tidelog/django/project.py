@@ -17,6 +17,7 @@ _logger = logging.getLogger("tidelog.django")
 
 app: Final = App()
 """The project's application, unless it has created its own."""
+app.registry.catalog.is_spare = True
 
 _SHARED: Final = "tidelog.django:app"
 
@@ -49,6 +50,11 @@ def project_app() -> App:
     if not isinstance(found, App):
         raise SettingsError(f'TIDELOG["APP"] is {target!r}, which is not a tidelog.App.')
     return found
+
+
+def project_apps() -> list[App]:
+    """The one that `TIDELOG["APP"]` names, or else all in the project's modules. Raises `SettingsError`."""
+    return [project_app()] if "app" in configured() else list(_found_apps())
 
 
 @cache

@@ -10,7 +10,7 @@ import gc
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 from weakref import WeakSet, WeakValueDictionary
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
@@ -40,12 +40,16 @@ _lock: Final = threading.Lock()
 
 @dataclass(eq=False)
 class Catalog:
-    """The job types, enqueue hooks, encryption and store of one application."""
+    """The job types, enqueue hooks, encryption and store of one application.
+
+    One that `is_spare` was not made by the user. It counts in its process once it has job types or hooks.
+    """
 
     encryption: Encryption | None = None
     store_settings: StoreSettings = settings_of_process
     enqueue_hooks: list[EnqueueHook] = field(default_factory=list)
     job_types: dict[str, Declaration] = field(default_factory=dict)
+    is_spare: bool = False
 
     def find(self, wire_name: str) -> Declaration | None:
         """The declaration that a wire name means. None if the process has only the name.
@@ -93,11 +97,11 @@ def likely_declaration(wire_name: str) -> Declaration | None:
     return next((each.job_types[wire_name] for each in catalogs if wire_name in each.job_types), None)
 
 
-def catalog_of_process(wire_name: str | None, encryption: Encryption | None) -> Catalog | None:
+def catalog_of_process(wire_name: str, encryption: Encryption | None) -> Catalog | None:
     """The application that a job is meant for, if the caller names none. None if that is ambiguous.
 
     Args:
-        wire_name: the name to resolve. None for a job that has its declaration.
+        wire_name: the job's type.
         encryption: what the caller has passed. An application that has it comes before the others.
     """
     from tidelog.settings import current_project  # pydantic takes long to import
@@ -107,12 +111,10 @@ def catalog_of_process(wire_name: str | None, encryption: Encryption | None) -> 
         return _only_choice(producers or [application], wire_name, encryption)
     if (project := current_project()) is not None:
         project.import_jobs()
-        own = project.catalog()
-        assert isinstance(own, Catalog)  # noqa: S101  settings are in a lower layer
-        others = (
-            [] if wire_name in own.job_types else [each for each in _living() if wire_name in each.job_types]
-        )
-        return _only_choice([own, *others], wire_name, encryption)
+        if own := cast("list[Catalog]", project.catalogs()):  # settings are in a lower layer
+            if not any(wire_name in each.job_types for each in own):
+                own += [each for each in _living() if wire_name in each.job_types]
+            return _only_choice(own, wire_name, encryption)
     if (found := _only_choice(_living(), wire_name, encryption)) is not None:
         return found
     gc.collect()  # an application that nothing uses any more, as one of an earlier test, does not count
@@ -120,7 +122,7 @@ def catalog_of_process(wire_name: str | None, encryption: Encryption | None) -> 
 
 
 def _only_choice(
-    catalogs: Sequence[Catalog], wire_name: str | None, encryption: Encryption | None
+    catalogs: Sequence[Catalog], wire_name: str, encryption: Encryption | None
 ) -> Catalog | None:
     """One of the catalogs, unless they differ in their hooks, their encryption or what the name means."""
     if encryption is not None:
@@ -132,14 +134,14 @@ def _only_choice(
             return None
         if encryption is None and other.encryption is not chosen.encryption:
             return None
-    if wire_name is not None and len({id(each.job_types[wire_name]) for each in knowing}) > 1:
+    if len({id(each.job_types[wire_name]) for each in knowing}) > 1:
         return None
     return chosen
 
 
 def _living() -> list[Catalog]:
     with _lock:
-        return list(_of_process)
+        return [each for each in _of_process if not each.is_spare or each.job_types or each.enqueue_hooks]
 
 
 def _import_jobs_of_project() -> None:
