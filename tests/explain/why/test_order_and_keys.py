@@ -99,6 +99,19 @@ async def test_nobody_is_told_to_requeue_a_job_whose_data_was_erased(session):
     assert "requeue" not in "".join([ended.sentence, *skips, stopped.remedy, failed.advice])
 
 
+async def test_an_inherited_key_in_a_queue_without_limits_is_no_problem(session):
+    await session.client.set_key_limit("import", 1)
+    job = await session.run(await session.client.enqueue("w", queue="import", concurrency_key="acme"))
+    follow_up = {"job_id": "mail/done", "wire_name": "w", "payload": {}, "concurrency_key": "acme"}
+    await session.report(job, "Success", follow_ups=[follow_up])
+    assert (await session.until("mail/done", JobState.SCHEDULED)).concurrency_key == "acme"
+    ignored = "queue mail: jobs have a concurrency key, but it has no effect"
+    assert ignored not in await messages(session)
+
+    await session.client.get(await session.client.enqueue("w", queue="mail", concurrency_key="acme"))
+    assert ignored in await messages(session)
+
+
 async def test_dropped_jobs_and_settings_for_keys_are_explained(session):
     client = session.client
     await client.pause_queue("sms", duration=3_600)

@@ -12,6 +12,7 @@ from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
 from tidelog.client.building.job_options import (
+    KeyOption,
     PriorityName,
     TagLike,
     encoded_tags,
@@ -55,6 +56,7 @@ class Schedule:
         tags: labels and key-value pairs of the jobs, at most 32.
         retry: overrides the handler's retry policy.
         priority: the priority of the jobs, as in `NewJob`.
+        concurrency_key: the concurrency key of the jobs, such as the tenant that the schedule is for.
         expires_in: seconds, or a timedelta, from a tick or trigger to the deadline of its job.
         cancel_at_deadline: as in `NewJob`.
 
@@ -79,6 +81,7 @@ class Schedule:
         tags: Sequence[TagLike] = (),
         retry: Retry | None = None,
         priority: PriorityName | int | None = None,
+        concurrency_key: KeyOption = None,
         expires_in: float | timedelta | None = None,
         cancel_at_deadline: bool = False,
     ) -> None:
@@ -100,6 +103,8 @@ class Schedule:
         }
         if priority is not None:
             self._own["priority"] = priority_number(priority)
+        if concurrency_key is not None:
+            self._own["concurrency_key"] = None if concurrency_key is False else concurrency_key
         self._fields = {"priority": DEFAULT_PRIORITY, **self._own}
         self._checked = self.command()
         if read_cron(cron, time_zone).next_after(now()) is None:

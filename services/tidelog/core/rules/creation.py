@@ -83,6 +83,8 @@ def create_job(
     event = _event_of(decision, command, job_id, due_time, deadline)
     event.worker_id = worker_id
     event.caller = caller
+    if command.member_of is not None and command.concurrency_key is None:
+        event.concurrency_key = decision.state.jobs.whole(command.member_of).concurrency_key
     event.debounce_until = debounce_until
     event.replaces_half_done = takes_key and command.on_conflict is OnConflict.REPLACE_HALF_DONE
     if cause is not None:

@@ -127,13 +127,14 @@ async def undo_next(attempt: StrictAttempt) -> NoReturn:
         raise CancelJob  # the engine knows the cause
     undo = decode(RecordedUndo, records.codec.read(records.steps[ON_CANCEL + undos.pending[0]]))
     settings = None if records.codec.large is None else records.codec.large.settings
+    inherited = {} if grant.concurrency_key is None else {"concurrency_key": grant.concurrency_key}
     job = JobRequest(
         undo.wire_name,
         undo.payload,
         undo.queue,
         undo.retry,
         store_settings=lambda: settings,
-        options=undo.options or {},
+        options={**inherited, **(undo.options or {})},
     )
     name = undos.call_name(undos.pending[0])
     tries = CallTries(name, (job, {"tags": undo.tags}), attempt)
