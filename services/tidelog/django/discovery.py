@@ -6,7 +6,10 @@ runs or checks jobs needs all modules. Others look for the `App`, and can do wit
 
 from __future__ import annotations
 
+import asyncio
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
@@ -76,10 +79,25 @@ def import_job_modules() -> tuple[list[ModuleType], list[FailedImport]]:
             if module_has_submodule(config.module, name):
                 path = f"{config.name}.{name}"
                 try:
-                    modules.append(import_module(path))
+                    with _outside_event_loop():
+                        modules.append(import_module(path))
                 except Exception as error:  # noqa: BLE001  the modules are the project's code
                     failed.append(FailedImport(config.name, path, _cause_of_failure(path, error)))
     return modules, failed
+
+
+@contextmanager
+def _outside_event_loop() -> Iterator[None]:
+    """An async enqueue may import a module that queries the database, which Django refuses in a running loop.
+
+    Waiting for a thread instead would deadlock if the caller is one of these modules.
+    """
+    loop = asyncio._get_running_loop()  # noqa: SLF001
+    asyncio._set_running_loop(None)  # noqa: SLF001
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)  # noqa: SLF001
 
 
 @cache
