@@ -25,28 +25,41 @@ def wait_until_shown(site: Installation, job_id: str) -> None:
     wait_until(lambda: site.run("job", job_id).exit_code == 0)
 
 
-def test_each_deploy_sets_the_limits_and_keeps_a_pause(postgres_dsn: str, tmp_path: Path) -> None:
+def test_a_deploy_keeps_an_override_and_a_pause_until_the_declared_rate_is_set(
+    postgres_dsn: str, tmp_path: Path
+) -> None:
     site = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)
+    with (tmp_path / "shop.py").open("a") as shop:
+        shop.write(
+            '\napp.queue("mail", rate="1/min", limit=3)\napp.job("mail", queue="mail")(lambda: None)\n'
+        )
+    override, show, give_up = command_lines(block_with("how-to/queues.md", "the provider is in trouble"))
 
-    def run(script: str) -> None:
-        for line in command_lines(script):
-            done = site.run(*words_of(line)[1:])
-            assert done.exit_code == 0, done.output
+    def run(line: str) -> None:
+        done = site.run(*words_of(line)[1:])
+        assert done.exit_code == 0, done.output
 
-    deploy = block_with("how-to/queues.md", "tidelog limit reports none")
+    def wait_for_mail(*expected: object) -> None:
+        names = "concurrency_limit", "rate_limit", "rate_window", "overrides", "paused"
+
+        def is_shown() -> bool:
+            queues = site.json("queues")["queues"]
+            return expected in [tuple(map(each.get, names)) for each in queues if each["queue"] == "mail"]
+
+        wait_until(is_shown)
+
     with site.start("up", "shop:app", "--no-monitor") as up:
         up.expect("Tidelog is up")
-        run(deploy)
-        run("tidelog limit mail 1\ntidelog pause mail\ntidelog limit reports 5")
-        run(deploy)
-        for job_id in ("mail/last", "reports/last"):  # the tables then show the earlier commands too
-            site.enqueue("greet", job_id, {"name": "Ann"})
-            wait_until_shown(site, job_id)
-        queues = {queue["queue"]: queue for queue in site.json("queues")["queues"]}
-    mail = queues["mail"]
-    assert (mail["concurrency_limit"], mail["rate_limit"], mail["rate_window"]) == (3, 100, 60)
-    assert mail["paused"]
-    assert queues["reports"]["concurrency_limit"] is None
+        wait_for_mail(3, 1, 60, [], False)
+        for line in (override, show, "tidelog pause mail"):
+            run(line)
+    deployed = (tmp_path / "shop.py").read_text().replace('"1/min", limit=3', '"1/min", limit=2')
+    (tmp_path / "shop.py").write_text(deployed)
+    with site.start("up", "shop:app", "--no-monitor") as up:
+        up.expect("Tidelog is up")
+        wait_for_mail(2, 10, 3_600, ["rate"], True)
+        run(give_up)
+        wait_for_mail(2, 1, 60, [], True)
 
 
 class Provider:

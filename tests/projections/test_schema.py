@@ -25,8 +25,12 @@ async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_
             " UNION SELECT added_to FROM schema_version WHERE added_to > 0 ORDER BY 1"
         )
     await asyncio.gather(*(projection.close() for projection in projections))
-    names = {file.name for file in (resources.files("tidelog_projections") / "schema").iterdir()}
-    assert versions == sorted((int(name.partition("_")[0]),) for name in names - {"functions.sql"})
+    files = (resources.files("tidelog_projections") / "schema").iterdir()
+    scripts = {int(file.name[:3]): file.read_text() for file in files if file.name != "functions.sql"}
+    # The migrations that the last release can run beside share its row, which names the newest of them.
+    is_added = f"-- Compatible with version {versions[-2][0]}."
+    own_rows = {number for number, script in scripts.items() if not script.startswith(is_added)}
+    assert versions == [(number,) for number in sorted({*own_rows, max(scripts)})]
 
 
 async def test_an_upgrade_may_take_longer_than_other_statements(

@@ -104,7 +104,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
     start = datetime(2026, 1, 1, tzinfo=UTC)
     unset = ("output", "lease_owner", "lease_expiry", "leased_at", "terminal_at", "terminal_cause")
     unset += ("deadline", "order_key", "order_position", "wait", "is_follow_up", "tagged_sequence")
-    unset += ("superseded_sequence",)
+    unset += ("superseded_sequence", "debounce_until")
     row = {name: value for name, value in row.items() if not name.startswith("first_")}
     assert row == dict.fromkeys((*unset, "last_error", "failure_group", "batch", "member_of", "progress")) | {
         "job_id": JOB,
@@ -130,6 +130,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
         "pinned_retry": False,
         "replaces": None,
         "cancel_at_deadline": False,
+        "continue_on_failure": False,
         "caller": None,
         "paused": False,
         "due_time": start.replace(hour=12),

@@ -34,9 +34,10 @@ async def site(log_address, postgres_dsn):
 
 def worker(site, schedule_ids):
     site.app = App(site.settings, name="shop")
-    site.app.job("report")(lambda: None)
+    for queue in "abf":
+        site.app.job(f"report-{queue}", queue=queue)(lambda: None)
     for each in schedule_ids:
-        site.app.schedule(each, "0 0 1 1 *", "report")
+        site.app.schedule(each, "0 0 1 1 *", f"report-{each[0]}")
     return site.worker()
 
 
