@@ -145,6 +145,7 @@ CHANGES = {
     "tags": (["red"], "tags ['red'] instead of []"),
     "retry": (Retry(2), "retry {'max_attempts': 2"),
     "priority": (4, "priority 4 instead of 2"),
+    "concurrency_key": ("acme", "concurrency_key 'acme' instead of None"),
     "expires_in": (5, "expires_in 5 instead of 60"),
     "cancel_at_deadline": (True, "cancel_at_deadline True instead of False"),
 }
