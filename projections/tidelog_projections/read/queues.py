@@ -255,16 +255,18 @@ async def busiest_keys(connection: Connection, queue: QueueName, now: Instant) -
 
 
 _RECENT_JOBS: Final = " UNION ALL ".join(
-    "(SELECT queue, concurrency_key, member_of, caller, is_follow_up FROM tidelog.jobs"
+    "(SELECT job_id, queue, concurrency_key, member_of FROM tidelog.jobs"
     f" WHERE state_ordinal = {STATE_ORDINALS[state]} ORDER BY at DESC LIMIT 500)"
     for state in (JobState.SCHEDULED, JobState.LEASED, JobState.SUCCEEDED)
 )
-# Members, undos and follow-ups may have inherited a key that is meant for another queue.
+# Members and the jobs that a worker has started may have inherited a key that is meant for another queue.
+# Old readers of single columns may not read `is_follow_up`.
 _IGNORING_KEYS: Final = f"""
 SELECT queue FROM tidelog.queues WHERE NOT fair AND key_limit IS NULL AND key_rate_limit IS NULL
     AND queue IN (
-        SELECT queue FROM ({_RECENT_JOBS}) AS recent
-        WHERE concurrency_key IS NOT NULL AND member_of IS NULL AND caller IS NULL AND is_follow_up IS NULL
+        SELECT queue FROM ({_RECENT_JOBS}) AS j WHERE concurrency_key IS NOT NULL AND member_of IS NULL AND (
+            SELECT worker_id FROM tidelog.job_transitions t WHERE t.job_id = j.job_id AND ordinal = 0
+        ) IS NULL
     )
 ORDER BY queue
 """
