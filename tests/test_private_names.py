@@ -35,6 +35,7 @@ from prometheus_client import Counter, Gauge, Histogram
 from prometheus_client.metrics import MetricWrapperBase
 from pydantic import BaseModel, SecretBytes, SecretStr, TypeAdapter, model_serializer
 
+from tidelog.django.discovery import _outside_event_loop
 from tidelog.handler.hints import required_secret
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, has_ready_callbacks
 from tidelog_projections.projection import Projection
@@ -202,6 +203,14 @@ def test_dotenv_parses_without_resolving():
     assert isinstance(variable, Variable)
     assert (variable.name, variable.default) == ("B", "c")
     assert [variable.resolve(known) for known in ({}, {"B": "b"}, {"B": ""})] == ["c", "b", ""]
+
+
+@covers("_get_running_loop", "_set_running_loop")
+async def test_the_running_loop_can_be_hidden_from_an_import():
+    loop = asyncio.get_running_loop()
+    with _outside_event_loop(), pytest.raises(RuntimeError, match="no running event loop"):
+        asyncio.get_running_loop()
+    assert asyncio.get_running_loop() is loop
 
 
 @covers("MetricWrapperBase")
