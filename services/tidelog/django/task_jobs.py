@@ -49,9 +49,8 @@ def add_tasks(app: App, aliases: list[str]) -> None:
         if path not in known:
             backend = backends.get(task.backend, backends[aliases[0]])
             retry = backend.retry_of(task)
-            timeout = backend.timeout_of(
-                task
-            )  # the backend has the defaults of tasks, and not the application
+            # The backend has the defaults of tasks, and not the application.
+            timeout = backend.timeout_of(task)
             try:
                 declare = app.job(
                     path, queue=task.queue_name, retry=retry, timeout=inf if timeout is None else timeout

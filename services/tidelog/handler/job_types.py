@@ -208,9 +208,8 @@ def job_types_in(given: object) -> Iterator[JobType[Any, Any]]:
         raise DefinitionError("job_types must be a list of job types or their modules: job_types=[module].")
     for each in given:
         members = vars(each).values() if isinstance(each, ModuleType) else [each]
-        found = [
-            member for member in members if issubclass(type(member), JobType)
-        ]  # some may be lazy proxies
+        # `isinstance` would evaluate lazy proxies.
+        found = [member for member in members if issubclass(type(member), JobType)]
         if not found:
             raise DefinitionError(f"job_types has {each!r}, which is no @job_type, and no module with one.")
         yield from found
