@@ -157,6 +157,21 @@ def test_a_workflow_is_refused_if_only_its_sender_knows_the_debounce():
         meter.h.enqueue_many(workflow.jobs)
 
 
+def test_a_job_of_a_workflow_starts_a_debounced_follow_up():
+    meter = Meter()
+
+    @meter.app.job("change", retry=Retry(max_attempts=1))
+    async def change(ctx: JobContext) -> None:
+        ctx.follow_up(meter.job("ann", 1))
+
+    workflow = Workflow("usage")
+    workflow.add("change", change.job())
+    with meter:
+        meter.h.enqueue_many(workflow.jobs)
+        meter.h.advance(20)
+    assert meter.runs == [(15, "ann", 1)]
+
+
 def test_a_declared_key_cannot_drop_the_changes_of_a_debounce():
     job = App().job("keyed", key="k-{customer}")(lambda customer: None).job("ann")
     with pytest.raises(InvalidCommand, match="would drop the changes"):

@@ -9,7 +9,7 @@ from typing import NamedTuple, Unpack
 from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_options import WorkflowJobOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob
+from tidelog.client.building.newjob import NewJob, refuse_declared_debounce
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.states import DependencyMode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
@@ -92,6 +92,8 @@ class Workflow:
             options["member_of"] = self._job_id(member_of)
         key = f"{self.id}:{name}"
         new = NewJob(job, payload, key=key, parents=parents, workflow_id=self.id, **options)
+        if options.get("debounce") is None:
+            refuse_declared_debounce(new)
         self.jobs.append(new)
         if options.get("batch"):
             self.batches.append(new.job_id)
