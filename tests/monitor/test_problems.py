@@ -71,8 +71,9 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
         ]
         page = await browser.get("/")
         assert (page.text.count("<strong>Few words"), page.text.count("Type.")) == (len(Remedy), 0)
-        for action in ("set_concurrency_limit", "resume_queue", "set_fairness"):
+        for action in ("resume_queue", "set_fairness"):
             assert form_of(page, action)["queue"] == "mail"
+        assert page.text.count('href="/queues/mail#limits"') == 2
         for action in ("requeue", "skip", "close_batch"):
             assert form_of(page, action)["job_id"] == "mail/0"
         assert 'name="observer" value="audit"' in page.text

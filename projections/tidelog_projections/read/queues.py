@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import JobId, QueueName, queue_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_postgres.statements import names, storable
@@ -38,7 +38,7 @@ class QueueLoad:
     Attributes:
         depths: how many jobs are in each state.
         due: how many jobs could run now. It includes paused jobs.
-        oldest_due: since when the oldest of them is due.
+        oldest_due: since when the oldest of them that is not paused is due.
         enqueued, ended: how many jobs were enqueued and have ended in the last five minutes.
     """
 
@@ -64,11 +64,15 @@ class QueueLoad:
 
 _LATE: Final = 60 * SECOND
 _SCHEDULED: Final = f"j.queue = q.queue AND j.state_ordinal = {STATE_ORDINALS[JobState.SCHEDULED]}"
+_OLDEST_DUE: Final = (
+    f"FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 AND NOT j.paused ORDER BY j.at LIMIT 1"
+)
 # Usually few jobs are due, or few later. Then the number that are due is exact.
 _DUE_JOBS: Final = f"""
-SELECT q.queue, due.oldest, due.count AS due, later.count AS later FROM unnest($2::text[]) AS q (queue)
+SELECT q.queue, (SELECT j.at {_OLDEST_DUE}) AS oldest, due.count AS due, later.count AS later
+FROM unnest($2::text[]) AS q (queue)
 CROSS JOIN LATERAL (
-    SELECT min(at) AS oldest, count(*) FROM (
+    SELECT count(*) FROM (
         SELECT j.at FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 ORDER BY j.at LIMIT {MAX_COUNTED}
     ) AS counted
 ) AS due
@@ -252,6 +256,41 @@ GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10
 async def busiest_keys(connection: Connection, queue: QueueName, now: Instant) -> dict[str, int]:
     """The ten concurrency keys with most due jobs, and their numbers, among the jobs of `startable`."""
     return {key: count for key, count in await connection.fetch(_BUSIEST_KEYS, storable(queue), now)}  # noqa: C416
+
+
+class KeyLoad(NamedTuple):
+    """A concurrency key, and how many jobs of its queue run with it."""
+
+    key: str
+    running: int
+
+
+_KEY_LOADS: Final = f"""
+WITH asked AS (
+    SELECT job_id, queue, concurrency_key FROM tidelog.jobs
+    WHERE job_id = ANY($1::text[]) AND concurrency_key IS NOT NULL
+), running AS (
+    SELECT queue, concurrency_key, count(*) FROM tidelog.jobs
+    WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]} AND queue = ANY(ARRAY(SELECT queue FROM asked))
+    GROUP BY 1, 2
+)
+SELECT job_id, concurrency_key, coalesce(count, 0) FROM asked LEFT JOIN running USING (queue, concurrency_key)
+"""
+_OLDEST_JOBS: Final = f"SELECT (SELECT j.job_id {_OLDEST_DUE}) FROM unnest($2::text[]) AS q (queue)"
+
+
+async def key_loads(connection: Connection, job_ids: Iterable[JobId]) -> dict[JobId, KeyLoad]:
+    """The load of each job's concurrency key. Jobs without a key are left out."""
+    rows = await connection.fetch(_KEY_LOADS, list(job_ids))
+    return {job_id: KeyLoad(key, running) for job_id, key, running in rows}
+
+
+async def oldest_key_loads(
+    connection: Connection, queues: Iterable[QueueName], now: Instant
+) -> dict[QueueName, KeyLoad]:
+    """For each queue, the `key_loads` of the job that `QueueLoad.oldest_due` is about."""
+    oldest = [job_id for (job_id,) in await connection.fetch(_OLDEST_JOBS, now, list(queues)) if job_id]
+    return {queue_of(job_id): load for job_id, load in (await key_loads(connection, oldest)).items()}
 
 
 _RECENT_JOBS: Final = " UNION ALL ".join(

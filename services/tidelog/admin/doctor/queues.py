@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog.admin.doctor.emitted import judge_emitted
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy, worst
 from tidelog.admin.doctor.transactions import with_open
+from tidelog.explain.why.answer import ReasonCode
+from tidelog.explain.why.holds import DueJob, holds
 from tidelog.inspection import transactions
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.log.port import LogError
@@ -32,7 +34,7 @@ from tidelog_projections.read.inspection import (
 )
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
-from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.read.queues import KeyLoad, QueueLoad
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
 
@@ -68,7 +70,7 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         blocked = set(partitions)
     free = [load for load in loads if not (_is_overdue(load, now) and load.settings.partition in blocked)]
     workers = await active_workers_of(context.log, context.topics, partitions - blocked, clock=context.clock)
-    overdue = judge_queues(free, workers, now, context.postgres.usual)
+    overdue = judge_queues(free, workers, now, context.postgres.usual, context.postgres.late_keys)
     stuck = [load for load in loads if _is_overdue(load, now) and load.settings.partition in blocked]
     waited = max((now - (load.oldest_due or now) for load in stuck), default=0) / SECOND
     return [
@@ -95,6 +97,7 @@ def judge_queues(
     workers: Mapping[Partition, ActiveWorkers],
     now: Instant,
     usual: Collection[Activity] = (),
+    keys: Mapping[QueueName, KeyLoad] | None = None,
 ) -> list[Finding]:
     """Find queues without a worker, queues that are slower than usual, and paused queues with due jobs.
 
@@ -103,6 +106,7 @@ def judge_queues(
         workers: the active workers of each partition with an overdue queue.
         now: the time on this host.
         usual: what happened on the day before.
+        keys: the concurrency key of the oldest due job in each late queue.
     """
     usual_of: dict[QueueName | None, list[Activity]] = {}
     for each in usual:
@@ -114,10 +118,12 @@ def judge_queues(
     for load in loads:
         if load.oldest_due is None or not _is_overdue(load, now):
             continue
-        if _lacks_worker(load, workers):
+        queue = load.settings.queue
+        oldest = DueJob.in_queue(load, (keys or {}).get(queue), workers.get(load.settings.partition))
+        if ReasonCode.NO_WORKER in holds(oldest):
             unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
-            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()))
+            slow += _slow(load, oldest, load.oldest_due, now, usual_of.get(queue, ()))
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
@@ -364,7 +370,7 @@ def judge_dropped(dropped: Mapping[QueueName, int], stopped: Sequence[StoppedKey
             Health.WARNING,
             f"queue {queue}: {plural(count, 'job')} missed the deadline in the last hour",
             f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. "
-            f"{advice.get(queue, 'Start more workers, or allow the jobs more time.')}",
+            f"{advice.get(queue, 'To see what held one back: `tidelog why ID`.')}",
             title=f"{plural(count, 'missed deadline')} in {queue}",
             queue=queue,
             remedy=Remedy.SEE_CANCELLED,
@@ -450,11 +456,6 @@ def _is_overdue(load: QueueLoad, now: Instant) -> bool:
     return now - load.oldest_due > _CLAIM_SECONDS * SECOND
 
 
-def _lacks_worker(load: QueueLoad, workers: Mapping[Partition, ActiveWorkers]) -> bool:
-    active = workers.get(load.settings.partition)
-    return active is not None and active.is_complete and not active.serve(load.settings.queue)
-
-
 def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
     """Report a queue without a worker. In the first minute it is a warning: workers may be restarting."""
     queue = load.settings.queue
@@ -491,34 +492,56 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
     ]
 
 
-def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:
-    """Whether jobs wait much longer than on the day before, and the most likely cause."""
+def _slow(
+    load: QueueLoad, job: DueJob, oldest: Instant, now: Instant, usual: Collection[Activity]
+) -> list[Finding]:
+    """Whether jobs wait much longer than on the day before, and what holds the oldest `job` back."""
     settings = load.settings
     waits = [each.wait for each in usual if each.wait is not None]
     normal = Histogram(map(sum, zip(*waits, strict=True))).percentile(_MOST) if waits else None
     if normal is not None and (now - oldest) / SECOND <= _SLOWER * normal:
         return []
-    running, limit = load.depths[JobState.LEASED], settings.concurrency_limit
     message = (
         f"queue {settings.queue}: {load.due.of('due job')}, the oldest for "
         f"{span(oldest, now)}{'' if normal is None else f'; usually they start within {seconds(normal)}'}"
     )
-    remedy: Remedy | None = Remedy.RAISE_RATE
-    if limit is not None and running >= limit:
-        remedy = Remedy.RAISE_LIMIT
-        message += f". It runs {plural(limit, 'job')} at once, which is its limit"
-        advice = f"Raise the limit: {suggest('limit', settings.queue, 'N')}."
-    elif settings.key_rate_limit is not None:
-        advice = f"Check its rate for each key: {suggest('rate', settings.queue, 'N/min', per_key=True)}."
-    elif settings.rate_limit is not None:
-        advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
-    else:
-        remedy = None
-        advice = "Start more workers, or raise their `--concurrency`."
+    cause, advice, remedy = _cure(job)
     title = f"{load.due.of('job')} backed up in {settings.queue}"
     return [
-        Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue, title=title, remedy=remedy)
+        Finding(
+            QUEUES, Health.WARNING, message + cause, advice, queue=settings.queue, title=title, remedy=remedy
+        )
     ]
+
+
+class _Cure(NamedTuple):
+    """What holds a job back, as the end of a message, and what to do about it."""
+
+    cause: str
+    advice: str
+    remedy: Remedy | None
+
+
+def _cure(job: DueJob) -> _Cure:
+    queue = job.queue.queue
+    match holds(job)[0]:
+        case ReasonCode.LIMIT_REACHED:
+            cause = f". It runs {plural(job.queue.concurrency_limit or 0, 'job')} at once, which is its limit"
+            return _Cure(cause, f"Raise the limit: {suggest('limit', queue, 'N')}.", Remedy.RAISE_LIMIT)
+        case ReasonCode.KEY_LIMIT_REACHED:
+            cause = f". That job's concurrency key is at its limit of {job.queue.key_limit}"
+            advice = f"Raise the limit for each key: {suggest('limit', queue, 'N', per_key=True)}."
+            return _Cure(cause, advice, Remedy.RAISE_LIMIT)
+        case ReasonCode.KEY_RATE_LIMITED:
+            cause = ". If workers have free slots, its rate limit for each key holds the jobs back"
+            advice = f"In that case, raise that rate: {suggest('rate', queue, 'N/min', per_key=True)}."
+            return _Cure(cause, advice, Remedy.RAISE_RATE)
+        case ReasonCode.RATE_LIMITED:
+            cause = ". If workers have free slots, its rate limit holds the jobs back"
+            advice = f"In that case, raise the rate: {suggest('rate', queue, 'N/min')}."
+            return _Cure(cause, advice, Remedy.RAISE_RATE)
+        case _:
+            return _Cure("", "Start more workers, or raise their `--concurrency`.", None)
 
 
 def _failed(load: QueueLoad) -> str | None:

@@ -1,6 +1,6 @@
 """Owns: `tidelog why`: why a job is not running, and why it was late.
 May use: `inspection`, `core`, `log`, and the tables.
-Start at: `asking.py`, then `reasons.py`.
+Start at: `asking.py`, then `reasons.py` and `holds.py`.
 """
 
 from tidelog.explain.why.answer import Reason, ReasonCode, Why

@@ -81,7 +81,8 @@ class ReasonCode(StrEnum):
     """Handlers did not stop after their timeout in the last hour, and block the queue's workers. `queue`,
     `handlers`: [{`wire_name`, `attempts`}]."""
     SOON = "soon"
-    """The job is due and waits for a free worker. `queue`, `ahead`: due jobs before it, `due_time`."""
+    """The job is due, and waits for a free worker or a rate limit. `queue`, `ahead`: due jobs before it,
+    `due_time`."""
     RUNNING = "running"
     """A worker runs the job. `worker_id`, `attempt`, `since`, `lease_expiry`, `last_seen` of the worker."""
     WORKER_SILENT = "worker_silent"

@@ -11,6 +11,7 @@ from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import around
 from tidelog.explain.why.ending import ended, purged, traceback_hint
 from tidelog.explain.why.gates import closed_gates, order_reason
+from tidelog.explain.why.holds import RATES, DueJob, holds
 from tidelog.explain.why.waits import (
     deadline_before,
     failing_steps,
@@ -32,10 +33,11 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import OperationState
+from tidelog_projections.read.queues import KeyLoad
+from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
     from tidelog.log.port import OpenTransaction
-    from tidelog_projections.tables.fold import QueueRow
 
 _LONG_SECONDS: Final = 30
 """If a job is leased for longer, its handler may be unable to start."""
@@ -117,7 +119,8 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     yield from _no_engine(snapshot)
     yield from _paused(snapshot, job)
-    diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
+    diagnostics = snapshot.diagnostics
+    queue = diagnostics.queue or QueueRow(queue=job.queue, partition=job.partition)
     is_due = job.due_time <= snapshot.now
     if not is_due and job.wait is not None and job.wait.until > snapshot.now:
         yield from waiting(diagnostics, job, job.wait, snapshot.now)
@@ -130,24 +133,30 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
             f"its undos. For details: {suggest('why', diagnostics.replaced)}.",
             {"unique_key": job.unique_key, "job_id": diagnostics.replaced},
         )
-    limit = None if queue is None else queue.concurrency_limit
-    is_full = is_due and limit is not None and diagnostics.leased >= limit
-    if is_full and queue is not None:
-        yield _limit_reached(snapshot, queue)
-    if is_due and queue is not None:
-        yield from _limited(snapshot, job, queue)
+    found = holds(_as_due(snapshot, job, queue))
     if is_due:
+        yield from _limited(snapshot, job, queue, found)
         yield from _resting(snapshot, job)
     # Behind a transaction, the workers look absent or busy.
-    without_worker = [] if snapshot.held else list(_without_worker(snapshot, job))
-    yield from without_worker
-    is_blocked = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING} or (
-        job.paused or (queue and queue.paused) or diagnostics.replaced is not None
-    )
-    if is_due and not is_full and not without_worker and not is_blocked and not snapshot.held:
-        yield _soon(snapshot, job)
+    if not snapshot.held:
+        yield from _without_worker(snapshot, job, found)
+    has_no_engine = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING}
+    is_blocked = has_no_engine or snapshot.held or diagnostics.replaced is not None
+    if is_due and ReasonCode.SOON in found and not is_blocked:
+        yield _soon(snapshot, job, has_rate=not RATES.isdisjoint(found))
     if job.cancel_requested:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
+
+
+def _as_due(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> DueJob:
+    diagnostics, key = snapshot.diagnostics, job.concurrency_key
+    return DueJob(
+        queue=queue,
+        running=diagnostics.leased,
+        key=None if key is None else KeyLoad(key, diagnostics.leased_with_key),
+        workers=snapshot.workers,
+        is_paused=job.paused,
+    )
 
 
 def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
@@ -221,10 +230,14 @@ def _limit_reached(snapshot: Evidence, queue: QueueRow) -> Reason:
     )
 
 
-def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Reason]:
-    """Whether the limit of the job's key keeps it from running, or a rate limit may."""
-    running = snapshot.diagnostics.leased_with_key
-    if queue.key_limit is not None and running >= queue.key_limit:
+def _limited(
+    snapshot: Evidence, job: JobRecord, queue: QueueRow, found: Sequence[ReasonCode]
+) -> Iterator[Reason]:
+    """The limits among the holds that were found."""
+    if ReasonCode.LIMIT_REACHED in found:
+        yield _limit_reached(snapshot, queue)
+    if ReasonCode.KEY_LIMIT_REACHED in found:
+        running = snapshot.diagnostics.leased_with_key
         yield Reason(
             ReasonCode.KEY_LIMIT_REACHED,
             f"{plural(running, 'job')} with the concurrency key {job.concurrency_key!r} run, and queue "
@@ -232,18 +245,18 @@ def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Re
             f"{suggest('limit', queue.queue, 'N', per_key=True)}.",
             {"queue": queue.queue, "key": job.concurrency_key, "limit": queue.key_limit},
         )
-    if queue.rate_limit is not None:
+    if ReasonCode.RATE_LIMITED in found:
         yield Reason(
             ReasonCode.RATE_LIMITED,
-            f"Queue {queue.queue} starts at most {plural(queue.rate_limit, 'job')} in "
+            f"Queue {queue.queue} starts at most {plural(queue.rate_limit or 0, 'job')} in "
             f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
             {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
         )
-    if queue.key_rate_limit is not None and job.concurrency_key is not None:
+    if ReasonCode.KEY_RATE_LIMITED in found:
         yield Reason(
             ReasonCode.KEY_RATE_LIMITED,
-            f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit, 'job')} with the concurrency "
-            f"key {job.concurrency_key!r} in {queue.key_rate_window:g} s. To change that: "
+            f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit or 0, 'job')} with the "
+            f"concurrency key {job.concurrency_key!r} in {queue.key_rate_window:g} s. To change that: "
             f"{suggest('rate', queue.queue, 'N/min', per_key=True)}.",
             {
                 "queue": queue.queue,
@@ -254,7 +267,7 @@ def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Re
         )
 
 
-def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+def _without_worker(snapshot: Evidence, job: JobRecord, found: Sequence[ReasonCode]) -> Iterator[Reason]:
     """Whether no worker with a free slot serves the queue, and why."""
     workers, queue = snapshot.workers, job.queue
     if workers is None or workers.claiming.get(queue):
@@ -271,14 +284,15 @@ def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
                 "handlers": [{"wire_name": one.wire_name, "attempts": one.attempts} for one in hanging],
             },
         )
-    if busy := sorted(workers.running.get(queue, ())):
+    if ReasonCode.WORKERS_BUSY in found:
+        busy = sorted(workers.running[queue])
         yield Reason(
             ReasonCode.WORKERS_BUSY,
             f"All workers of queue {queue} are busy, or finish their jobs before a shutdown: "
             f"{first_few(busy)}. Start more workers, or raise their --concurrency.",
             {"queue": queue, "workers": list(busy)},
         )
-    elif workers.is_complete:
+    if ReasonCode.NO_WORKER in found:
         others = sorted(workers.all)
         active = f" Active in other queues: {first_few(others)}." if others else ""
         yield Reason(
@@ -300,16 +314,21 @@ def _resting(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         )
 
 
-def _soon(snapshot: Evidence, job: JobRecord) -> Reason:
+def _soon(snapshot: Evidence, job: JobRecord, *, has_rate: bool) -> Reason:
     ahead = snapshot.diagnostics.ahead
     before = f"{MAX_COUNTED:,} or more due jobs" if ahead >= MAX_COUNTED else plural(ahead, "due job")
     queue = snapshot.diagnostics.queue
     turns = " Its concurrency keys take turns, which changes that order." if queue and queue.fair else ""
+    if has_rate:
+        awaited = "its turn"
+        advice = "If workers have free slots, the rate limit holds it back."
+    else:
+        awaited = "a free worker"
+        advice = "If this does not change, start more workers, or run `tidelog doctor`."
     return Reason(
         ReasonCode.SOON,
-        f"The job has been due for {span(job.due_time, snapshot.now)} and waits for a free worker, with "
-        f"{before} before it in queue {job.queue}.{turns} If this does not change, start more workers, or "
-        "run `tidelog doctor`.",
+        f"The job has been due for {span(job.due_time, snapshot.now)} and waits for {awaited}, with "
+        f"{before} before it in queue {job.queue}.{turns} {advice}",
         {"queue": job.queue, "ahead": ahead, "due_time": at(job.due_time)},
     )
 

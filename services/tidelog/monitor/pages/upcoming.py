@@ -5,24 +5,26 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidelog.explain.why.answer import ReasonCode
+from tidelog.explain.why.holds import HEADLINES, DueJob, holds
 from tidelog.monitor.pages.job_list import arguments_of
 from tidelog.monitor.pages.queues import busiest
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.util.clock import wall_clock
-from tidelog_events.identity import JobId, QueueName
+from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.states import JobState
 from tidelog_projections.read import jobs, queues, upcoming
 from tidelog_projections.read.jobs import JobFilter, JobSummary, JobTab
+from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
+    from collections.abc import Awaitable
 
     from tidelog.inspection.active_workers import ActiveWorkers
     from tidelog.monitor.rendering.payloads import ShortArguments
     from tidelog_postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
-    from tidelog_projections.read.queues import QueueLoad
+    from tidelog_projections.read.queues import KeyLoad, QueueLoad
     from tidelog_projections.read.upcoming import FutureRun, Later
 
 
@@ -31,6 +33,8 @@ _HOURS: Final = {"hour": 1, "12 hours": 12, "24 hours": 24, "7 days": 168}
 _HOUR: Final = 3_600 * SECOND
 _MAX_LATER: Final = 200
 """The page lists at most this many later jobs, and as many runs of schedules."""
+_LASTING: Final = frozenset({ReasonCode.JOB_PAUSED, ReasonCode.QUEUE_PAUSED, ReasonCode.NO_WORKER})
+"""The holds that would stop a job even in an idle queue."""
 
 
 @page("/upcoming", "upcoming.html", has_queue_filter=True, interval=5.0)
@@ -42,7 +46,7 @@ async def list_upcoming(page: Page) -> Variables:
     until = Instant(now + _HOURS[period] * _HOUR)
     projection = await page.connections.projection()
     workers = await page.connections.active_workers()
-    # The template calls `problem` and `reason` with a job and the `loads` of `found`.
+    # The template calls `problem` and `reason` with an entry and `found`.
     return {
         "now": now,
         "queue": queue,
@@ -56,12 +60,13 @@ async def list_upcoming(page: Page) -> Variables:
 
 
 class _Entries(NamedTuple):
-    """What the page lists, how many jobs are due in all, and the queues of the entries."""
+    """What the page lists, how many jobs are due in all, and the queues and keys of the entries."""
 
     due: list[JobSummary]
     later: Later
     due_count: JobCount
     loads: dict[QueueName, QueueLoad]
+    keys: dict[JobId, KeyLoad]
     arguments: dict[JobId, ShortArguments]
 
 
@@ -71,7 +76,8 @@ async def _entries(connection: Connection, now: Instant, until: Instant, queue: 
     names = {job.queue for job in due} | {entry.queue for entry in later.entries}
     loads = {load.settings.queue: load for load in await queues.loads_of(connection, names, now)}
     counts = await jobs.tabs(connection, JobFilter(queue=queue), now)
-    return _Entries(due, later, counts[JobTab.DUE], loads, {})
+    keys = await queues.key_loads(connection, [job.job_id for job in due])
+    return _Entries(due, later, counts[JobTab.DUE], loads, keys, {})
 
 
 async def _with_arguments(page: Page, reading: Awaitable[_Entries]) -> _Entries:
@@ -80,33 +86,35 @@ async def _with_arguments(page: Page, reading: Awaitable[_Entries]) -> _Entries:
     return found._replace(arguments=await arguments_of(page, found.due + later))
 
 
-def _problem(
-    entry: JobSummary | FutureRun, loads: Mapping[QueueName, QueueLoad], workers: ActiveWorkers
-) -> str:
-    """Why a job could not start even if its queue were idle. Empty if it could."""
-    if isinstance(entry, JobSummary) and entry.paused:
-        return "The job is paused"
-    if entry.queue in loads and loads[entry.queue].settings.paused:
-        return "The queue is paused"
-    return "No worker serves the queue" if workers.is_complete and not workers.serve(entry.queue) else ""
+def _holds(entry: JobSummary | FutureRun, found: _Entries, workers: ActiveWorkers) -> list[ReasonCode]:
+    """What would hold an entry back if it were due now."""
+    load = found.loads.get(entry.queue)
+    if load is None:  # the queue of a schedule that has not run yet
+        return holds(
+            DueJob(
+                queue=QueueRow(queue=entry.queue, partition=Partition(0)),
+                running=0,
+                key=None,
+                workers=workers,
+            )
+        )
+    if isinstance(entry, JobSummary):
+        return holds(DueJob.in_queue(load, found.keys.get(entry.job_id), workers, is_paused=entry.paused))
+    return holds(DueJob.in_queue(load, None, workers))
 
 
 def _later_problem(
-    entry: JobSummary | FutureRun, loads: Mapping[QueueName, QueueLoad], workers: ActiveWorkers, now: Instant
+    entry: JobSummary | FutureRun, found: _Entries, workers: ActiveWorkers, now: Instant
 ) -> str:
     """Why a later job will probably not start when it is due."""
-    problem, load = _problem(entry, loads, workers), loads.get(entry.queue)
-    if problem or load is None or not load.is_behind_at(entry.at, now):
-        return problem
-    return f"The queue is behind by {load.due.of('job')}"
+    hold, load = _holds(entry, found, workers)[0], found.loads.get(entry.queue)
+    if hold in _LASTING:
+        return HEADLINES[hold]
+    if load is not None and load.is_behind_at(entry.at, now):
+        return f"The queue is behind by {load.due.of('job')}"
+    return ""
 
 
-def _reason(job: JobSummary, loads: Mapping[QueueName, QueueLoad], workers: ActiveWorkers) -> str:
+def _reason(job: JobSummary, found: _Entries, workers: ActiveWorkers) -> str:
     """Why a due job does not run yet."""
-    if problem := _problem(job, loads, workers):
-        return problem
-    load = loads.get(job.queue)
-    limit = None if load is None else load.settings.concurrency_limit
-    if load is not None and limit is not None and load.depths[JobState.LEASED] >= limit:
-        return f"The queue runs {limit} at once"
-    return "Waits for a free worker"
+    return HEADLINES[_holds(job, found, workers)[0]]
