@@ -13,7 +13,9 @@ from typing import TypeAlias
 
 import httpx
 import pytest
+from playwright.sync_api import Browser, Page, expect
 from tests.cli.running import SECONDS, Installation
+from tests.monitor.chromium import launched
 
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.security.access import AccessFile
@@ -40,11 +42,20 @@ class Site:
     installation: Installation
     address: str
 
+    def run(self, *arguments: str) -> str:
+        """The output of a command. It runs in a child process, because Playwright occupies the event loop."""
+        with self.installation.start(*arguments) as process:
+            output = process.output()
+            assert process.end() == 0, process.said
+        return output.strip()
+
     def token(self, name: str, scopes: str) -> str:
         """A new token."""
-        result = self.installation.run("monitor", "token", name, "--scopes", scopes)
-        assert result.exit_code == 0, result.output
-        return result.stdout.strip()
+        return self.run("monitor", "token", name, "--scopes", scopes)
+
+    def link(self) -> str:
+        """A new sign-in link."""
+        return self.run("monitor", "link", "--port", self.address.rpartition(":")[2])
 
     def api(self, name: str, scopes: str) -> httpx.Client:
         """A client with a new token."""
@@ -65,8 +76,7 @@ class Site:
             timeout=SECONDS,
             limits=_NO_IDLE_CONNECTIONS,
         ) as browser:
-            link = self.installation.run("monitor", "link", "--port", self.address.rpartition(":")[2])
-            assert browser.get(link.stdout.strip()).status_code == 200
+            assert browser.get(self.link()).status_code == 200
             yield browser
 
 
@@ -130,3 +140,22 @@ def browse(tmp_path: Path, access_file: AccessFile) -> Browse:
         return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(peer, 1)), base_url=address)
 
     return open_client
+
+
+@pytest.fixture(scope="module")
+def chrome(chromium: str) -> Iterator[Browser]:
+    with launched(chromium) as browser:
+        yield browser
+
+
+@pytest.fixture
+def tab(chrome: Browser, site: Site) -> Iterator[Page]:
+    """A tab of a new browser profile that has signed in to `site`. An error in a script fails the test."""
+    with chrome.new_context(base_url=site.address) as context:
+        page = context.new_page()
+        errors: list[Exception] = []
+        page.on("pageerror", lambda error: errors.append(error))
+        page.goto(site.link())
+        expect(page.locator("h1")).to_have_text("Now")
+        yield page
+    assert not errors

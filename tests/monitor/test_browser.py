@@ -13,8 +13,9 @@ from typing import Final
 import asyncpg
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
-from playwright.sync_api import Browser, BrowserContext, Page, Route, expect, sync_playwright
-from tests.cli.running import SECONDS, Installation
+from playwright.sync_api import BrowserContext, Page, Route, expect
+from tests.cli.running import Installation
+from tests.monitor.chromium import launched
 from tests.providers.waiting import wait_until
 
 PAGES: Final = {
@@ -82,19 +83,12 @@ async def add_schedules(postgres: str) -> None:
 @pytest.fixture(scope="module")
 def signed_in(chromium, demo: str) -> Iterator[BrowserContext]:
     """A browser that has signed in with the link."""
-    with sync_playwright() as playwright:
-        browser: Browser = playwright.chromium.launch(
-            executable_path=chromium,
-            args=["--disable-gpu", "--disable-quic", "--disable-background-networking"],
-        )
+    with launched(chromium) as browser:
         context = browser.new_context(base_url=demo.partition("/sign-in")[0])
         page = context.new_page()
         page.goto(demo)
         page.close()
-        expect.set_options(timeout=SECONDS * 1_000)  # updates come less often on a busy machine
         yield context
-        expect.set_options(timeout=None)
-        browser.close()
 
 
 @pytest.fixture
@@ -209,11 +203,11 @@ def test_live_updates_begin_even_if_a_script_comes_late(page: Page) -> None:
 def test_live_updates_leave_what_the_user_is_doing(page: Page) -> None:
     page.goto("/queues/billing")
     page.get_by_text("Numbers").click()
-    page.get_by_role("spinbutton", name="Rate", exact=True).fill("77")
+    page.get_by_role("textbox", name="Rate", exact=True).first.fill("77")
     expect_updates(page)
     expect(page.locator("#numbers")).to_have_attribute("open", "")
-    expect(page.get_by_role("spinbutton", name="Rate", exact=True)).to_have_value("77")
-    expect(page.get_by_role("spinbutton", name="Rate", exact=True)).to_be_focused()
+    expect(page.get_by_role("textbox", name="Rate", exact=True).first).to_have_value("77")
+    expect(page.get_by_role("textbox", name="Rate", exact=True).first).to_be_focused()
     hour_ago = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 3_600))
     page.goto(f"/jobs?tab=ended&queue=images&until={hour_ago}")  # there are no new rows
     page.locator("tbody tr").first.hover()
@@ -333,7 +327,7 @@ def test_what_is_due_and_what_will_run_tonight_is_one_list(page: Page) -> None:
     due = page.locator("tr[id^='due-']")
     expect(due.first).to_be_hidden()
     page.get_by_text("Due now").click()
-    expect(due.first).to_contain_text(re.compile("The queue runs 1 at once|No worker serves the queue"))
+    expect(due.first).to_contain_text(re.compile("The queue is at its limit|No worker serves the queue"))
     expect(due.first).to_be_visible()
     page.get_by_label("Queue").select_option("images")
     page.get_by_role("button", name="Show").click()

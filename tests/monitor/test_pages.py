@@ -270,8 +270,10 @@ def test_the_front_page_names_problems_and_what_to_do(browser: httpx.Client) -> 
     queue = browser.get("/queues/waiting")
     assert "<title>(" in queue.text
     assert form_of(browser.get("/jobs/waiting/late/why"), "resume_queue")["queue"] == "waiting"
-    submit(browser, queue, "set_concurrency_limit", limit="5")
-    limited = submit(browser, queue, "set_concurrency_limit", limit="3").text
+    for seen, value in (("none", "5"), ("5", "3")):
+        form = {"csrf": form_of(queue, "resume_queue")["csrf"], "seen": seen, "value": value}
+        headers = {"Referer": str(queue.url)}
+        limited = browser.post("/queues/waiting/limits/limit", data=form, headers=headers).text
     assert "0 of 3" in limited
     assert "Limit changed from 5 to 3 by" in limited
 
@@ -418,3 +420,8 @@ def test_a_purge_of_many_jobs_keeps_the_keys_of_those_that_succeeded(
         with pytest.raises(Duplicate, match="was purged"):
             job(key=f"{tag}-done")
         client.cancel(job(key=f"{tag}-dropped", delay=3_600))
+
+
+def test_the_queues_of_a_worker_have_pages_before_their_first_job(browser: httpx.Client) -> None:
+    wait_until(lambda: "Queue hangs</h1>" in browser.get("/queues/hangs").text)
+    assert browser.get("/queues/misspelt").status_code == 404

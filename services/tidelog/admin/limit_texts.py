@@ -38,16 +38,17 @@ def limit_texts(queue: QueueRow) -> list[LimitText]:
     in_effect, declared, overrides = queue.limits, queue.declared, queue.overridden
     texts = []
     for name in LimitName:
-        value = _spelled(declared.value_of(name))
+        value = spelled(declared.value_of(name))
         if name in overrides:
             command = _COMMANDS[name].format(queue=queue.queue, value=value.replace(" burst ", " --burst "))
-            texts.append(LimitText(name, _spelled(in_effect.value_of(name)), value, f"tidelog {command}"))
+            texts.append(LimitText(name, spelled(in_effect.value_of(name)), value, f"tidelog {command}"))
         elif declared.value_of(name):
             texts.append(LimitText(name, value, value, None))
     return texts
 
 
-def _spelled(value: LimitValue) -> str:
+def spelled(value: LimitValue) -> str:
+    """A limit as `App.queue` takes it. It reads back as exactly the same value."""
     match value:
         case None:
             return "none"

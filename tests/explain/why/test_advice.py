@@ -317,13 +317,11 @@ CASES = {
     "paused-queue": Case(lambda q: (q.run("pause Q"), q.enqueue("ok")), "was paused", ["resume Q"]),
     "limit": Case(limited("limit Q 1"), "concurrency limit", ["limit Q N"]),
     "key-limit": Case(
-        limited("limit Q 1 --per-key", concurrency_key="k"), "allows 1", ["limit Q N --per-key", "-doctor"]
+        limited("limit Q 1 --per-key", concurrency_key="k"), "allows 1", ["limit Q N --per-key"]
     ),
-    "rate": Case(limited("rate Q 1/h"), "starts at most", ["rate Q N/min", "-doctor"]),
+    "rate": Case(limited("rate Q 1/h"), "starts at most", ["rate Q N/min"]),
     "key-rate": Case(
-        limited("rate Q 1/h --per-key", concurrency_key="k"),
-        "starts at most",
-        ["rate Q N/min --per-key", "-doctor"],
+        limited("rate Q 1/h --per-key", concurrency_key="k"), "starts at most", ["rate Q N/min --per-key"]
     ),
     "no-worker": Case(
         lambda q: q.enqueue("ok"), "No worker has claimed", ["worker MODULE:APP --queues Q"], has_worker=False
@@ -625,7 +623,7 @@ def test_the_job_ends_rightly_after_the_suggested_commands(installation, name):
 def buttons(page):
     """The address, the question and the fields of each enabled button."""
     found = {}
-    forms = r'<form method="post" action="([^"]*)"(?: data-confirm="([^"]*)")?>(.*?)</form>'
+    forms = r'<form method="post" action="([^"]*)"(?: data-confirm="([^"]*)")? id="[^"]*">(.*?)</form>'
     for address, question, body in re.findall(forms, page.partition("<main")[2], re.DOTALL):
         fields = dict(re.findall(r'name="([^"]*)" value="([^"]*)"', body))
         if label := re.search("<button>(.*)</button>", body):

@@ -7,17 +7,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog.admin.limit_texts import limit_texts
 from tidelog.client.building.checking import check_queue
 from tidelog.monitor.pages.job_list import with_arguments
+from tidelog.monitor.pages.queue_limits import LABELS, limit_fields
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.drawing import ActivityChart, activity_chart
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.monitor.security.access import Scope
 from tidelog.util.clock import wall_clock
+from tidelog_events.identity import partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import audit, jobs, queues
 from tidelog_projections.read.audit import AuditFilter
-from tidelog_projections.read.jobs import JobFilter, JobOrder
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder
+from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import statistics
+from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.statistics import Histogram
 
 if TYPE_CHECKING:
@@ -93,19 +97,29 @@ async def list_queues(page: Page) -> Variables:
     return {"now": now, "queues": busiest(page, now)}
 
 
+async def _load_without_jobs(page: Page, name: QueueName) -> QueueLoad:
+    """A queue that only its workers know so far. Raises `Problem` if it has none."""
+    if not (await page.connections.active_workers()).serve(name):
+        raise Problem(404, f"There is no queue {name}. It appears when its first job is enqueued.")
+    settings = QueueRow(queue=name, partition=partition_of(name, page.connections.settings.partitions))
+    depths = dict.fromkeys(JobState, 0)
+    return QueueLoad(settings=settings, depths=depths, due=JobCount(0), oldest_due=None, enqueued=0, ended=0)
+
+
 @page("/queues/{queue}", "queue.html")
 async def queue(page: Page) -> Variables:
     """One queue: its settings and who changed them, its work and its last hour."""
     name, now = check_queue(page.request.path_params["queue"]), wall_clock()
     projection = await page.connections.projection()
     found = await projection.read(queues.loads, now, name)
-    if not found:
-        raise Problem(404, f"There is no queue {name}. It appears when its first job is enqueued.")
+    load = found[0] if found else await _load_without_jobs(page, name)
     running = JobFilter(queue=name, states=(JobState.LEASED,), order=JobOrder.EARLIEST)
     return {
         "now": now,
-        "queue": found[0],
-        "limits": limit_texts(found[0].settings),
+        "queue": load,
+        "limits": limit_texts(load.settings),
+        "limit_fields": limit_fields(load.settings.limits),
+        "labels": LABELS,
         "chart": chart_of(page, now, name),
         "flagged": projection.read(audit.of_queues, [name], chart_start(page, now)),
         "running_now": with_arguments(page, projection.read(jobs.page, running, limit=20)),

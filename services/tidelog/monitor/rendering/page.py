@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
@@ -53,6 +54,8 @@ _MAX_NOTICE_CHARS: Final = 600
 """Browsers drop cookies with more than 4,096 bytes."""
 _CSRF: Final = secrets.token_hex(16)
 """Stands for the CSRF token while a page is rendered: live updates are rendered once for all sessions."""
+_GUARDS: Final = ("if_version", "seen")
+"""The fields of a form that say which version the user saw."""
 
 _CODE: Final = re.compile(r"`([^`\s](?:[^`]*[^`\s])?)`")
 """Code in backticks. It has no blanks at its ends, so a user's stray backtick does not pair with ours."""
@@ -95,6 +98,12 @@ def _limit(detail: bytes) -> str:
             return f"{limit:,}"
         case _:
             return "no limit"
+
+
+def _form_id(path: str, query: Mapping[str, object], label: str, fields: Mapping[str, object]) -> str:
+    """An id that stands for the action of a form, whichever version of its subject the page shows."""
+    lasting = {name: value for name, value in fields.items() if name not in _GUARDS}
+    return f"form-{hashlib.sha256(ascii((path, query, label, lasting)).encode()).hexdigest()[:12]}"
 
 
 def _cause(text: str | None) -> str:
@@ -149,7 +158,7 @@ _environment.filters |= {
     "span": span,
     "seconds": seconds,
 }
-_environment.globals |= {"part": _part, "due_after_call": due_after_call}
+_environment.globals |= {"part": _part, "form_id": _form_id, "due_after_call": due_after_call}
 _environment.tests["step_group"] = lambda group: group.startswith(STEP_GROUP)
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
 _environment.tests["lease_expiry"] = is_lease_expiry

@@ -95,6 +95,21 @@ function keepRows(html) {
   return page.body.innerHTML;
 }
 
+// A live update leaves alone what the user has typed or ticked, and so also the version that it refers to.
+function isEdited(field) {
+  if (field.type === "checkbox") return field.checked;
+  if (field === document.activeElement) return true;
+  if (field.options) return field.selectedIndex !== Math.max([...field.options].findIndex(option => option.defaultSelected), 0);
+  return field.value !== field.defaultValue;
+}
+
+htmx.registerExtension("edits", {
+  htmx_before_morph_node(element) {
+    if (element.matches("input[type=checkbox]")) return !isEdited(element);
+    return !(element.matches("form") && [...element.querySelectorAll("input:not([type=hidden]), select")].some(isEdited));
+  },
+});
+
 function catchUp() {
   const waiting = document.getElementById("waiting");
   if (!waiting.hidden && !listsThatAreRead().length) waiting.click();

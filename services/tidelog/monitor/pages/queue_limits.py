@@ -1,0 +1,131 @@
+"""The forms that change the limits of a queue. Each stores what was typed, or refuses it with the cause."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from starlette.responses import Response
+
+from tidelog.admin.limit_texts import spelled
+from tidelog.client.building.checking import check_queue
+from tidelog.monitor.operations import execute
+from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import Page, action
+from tidelog.monitor.security.access import Scope
+from tidelog_events import commands
+from tidelog_events.fields import InvalidValue, read_fields
+from tidelog_events.limits import LimitName, Limits, LimitValue, Rate
+from tidelog_events.spellings import parse_rate
+from tidelog_events.wire import to_wire
+from tidelog_projections.read import queues
+
+if TYPE_CHECKING:
+    from tidelog_events.jsontext import Json
+
+LABELS: Final = {
+    LimitName.LIMIT: "Jobs at once",
+    LimitName.KEY_LIMIT: "Jobs at once for each key",
+    LimitName.RATE: "Rate",
+    LimitName.KEY_RATE: "Rate for each key",
+    LimitName.FAIR: "Fair turns",
+}
+_COMMANDS: Final[dict[LimitName, type[commands.Command]]] = {
+    LimitName.LIMIT: commands.SetConcurrencyLimit,
+    LimitName.KEY_LIMIT: commands.SetKeyLimit,
+    LimitName.RATE: commands.SetRateLimit,
+    LimitName.KEY_RATE: commands.SetKeyRateLimit,
+    LimitName.FAIR: commands.SetFairness,
+}
+_RATES: Final = (LimitName.RATE, LimitName.KEY_RATE)
+_BURST: Final = re.compile(r" (?:--)?burst[ =]")
+"""Separates a rate from its burst, in the spelling of `App.queue` or of the command line."""
+_MAX_QUOTED: Final = 50
+
+
+class LimitField(NamedTuple):
+    """One limit, as its form shows it.
+
+    Attributes:
+        seen: the whole value. The form sends it back, so that it overwrites no newer one.
+        value: the same, without the burst.
+        burst: empty if it equals the rate's limit. None unless this is a rate.
+    """
+
+    name: LimitName
+    seen: str
+    value: str
+    burst: str | None
+
+
+def limit_fields(limits: Limits) -> list[LimitField]:
+    """The fields for the limits that are in effect."""
+    fields = []
+    for name in LimitName:
+        seen = spelled(limits.value_of(name))
+        value, _, burst = seen.partition(" burst ")
+        fields.append(LimitField(name, seen, value, burst if name in _RATES else None))
+    return fields
+
+
+@action("/queues/{queue}/limits/{name}", scope=Scope.QUEUES)
+async def change_limit(page: Page) -> Response:
+    """Store one limit, unless it is unchanged, or somebody else has changed it since the user saw it."""
+    path, form = page.request.path_params, page.visit.form
+    if path["name"] not in LimitName:
+        raise Problem(404, "There is no such limit.")
+    queue, name = check_queue(path["queue"]), LimitName(path["name"])
+    value = _read_limit(name, form.get("value", ""), form.get("burst", ""))
+    found = await (await page.connections.projection()).read(queues.loads, None, queue)
+    current = spelled((found[0].settings.limits if found else Limits()).value_of(name))
+    if current != form.get("seen"):
+        raise Problem(409, f"Nothing was stored. {LABELS[name]} had been changed to {current} meanwhile.")
+    if current == spelled(value):  # the command would refill the tokens of a rate
+        return page.back(f"{LABELS[name]}: {current}, as before.")
+    fields = {"queue": queue, **_command_fields(value)}
+    reply = await execute(page.connections, page.visit.access, _COMMANDS[name], fields)
+    return page.back(
+        f"{LABELS[name]}: changed from {current} to {spelled(value)}.", (reply.partition, reply.sequence)
+    )
+
+
+def _read_limit(name: LimitName, text: str, burst: str) -> LimitValue:
+    """The value of a form's fields. Raises `Problem`."""
+    try:
+        return read_fields(Limits, {name: _parse(name, text.strip(), burst.strip())}).value_of(name)
+    except InvalidValue as error:
+        cause = f"the {error.path.rpartition('.')[2].replace('_', ' ')} {error.message}"
+    except ValueError:
+        example = (
+            "100/min, 20/10s or none, with a whole number as the burst" if name in _RATES else "8 or none"
+        )
+        cause = f"write for example {example}"
+    typed = f"{text} burst {burst}" if burst else text
+    raise Problem(422, f"Nothing was stored. {LABELS[name]} cannot be {typed[:_MAX_QUOTED]!r}: {cause}.")
+
+
+def _parse(name: LimitName, text: str, burst: str) -> Json:
+    """A field of `Limits`. Raises `ValueError`."""
+    if name is LimitName.FAIR:
+        return {"on": True, "off": False}.get(text, text)
+    if text.lower() == "none":
+        return None
+    if name not in _RATES:
+        return int(text)
+    rate, *typed_burst = _BURST.split(text, maxsplit=1)
+    limit, window = parse_rate(rate)
+    return {
+        "limit": limit,
+        "window_seconds": window,
+        "burst": int(typed_burst[0] if typed_burst else burst or limit),
+    }
+
+
+def _command_fields(value: LimitValue) -> dict[str, Json]:
+    match value:
+        case bool():
+            return {"fair": value}
+        case Rate():
+            return to_wire(value)
+        case _:
+            return {"limit": value}
