@@ -25,6 +25,8 @@ Sequence = NewType("Sequence", int)
 """The position of an event in its partition: 0, 1, 2 … without gaps."""
 
 DEFAULT_QUEUE = QueueName("default")
+ALL_QUEUES = QueueName("*")
+"""In the pause of a concurrency key, it stands for all queues. No queue can have this name."""
 NO_SEQUENCE = Sequence(-1)
 """There is no such event, or its sequence is not known."""
 

@@ -12,6 +12,7 @@ from typing import Final, overload
 
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds
+from tidelog_events.jsontext import Json
 from tidelog_events.states import JobState
 
 _UNITS: Final = {
@@ -118,6 +119,18 @@ def parse_rate(text: str) -> tuple[int, float]:
     if not number.isdecimal() or not window[-1:].isalpha():
         raise ValueError("must be a rate such as 100/min or 20/10s")
     return int(number), parse_duration(window if window[0].isdigit() else f"1{window}")
+
+
+def rate_fields(text: object) -> dict[str, Json]:
+    """The fields of a `Rate` that is written as `100/min` or `100/min burst 10`. Raises `ValueError`."""
+    rate, has_burst, burst = str(text).partition(" burst ")
+    try:
+        limit, window = parse_rate(rate.strip())
+        return {"limit": limit, "window_seconds": window, "burst": int(burst) if has_burst else limit}
+    except ValueError:
+        raise ValueError(
+            f'is {text!r}; write for example "100/min", "20/10s" or "100/min burst 10"'
+        ) from None
 
 
 def parse_state(text: str) -> JobState:

@@ -15,7 +15,7 @@ import asyncpg
 
 from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
-from tidelog_events.transitions import QueueEvent, ScheduleEvent, Transition
+from tidelog_events.transitions import KeyEvent, QueueEvent, ScheduleEvent, Transition
 from tidelog_postgres.connection import SCHEMA
 from tidelog_postgres.lookups import SETTINGS, joined
 from tidelog_postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
@@ -26,6 +26,7 @@ from tidelog_projections.tables.failures import PUT_FAILURES
 from tidelog_projections.tables.fold import Changes, JobChange, QueueRow
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS, History
 from tidelog_projections.tables.job_rows import LiveJobs, read_jobs, write_jobs
+from tidelog_projections.tables.key_controls import read_keys, write_keys
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition, SkippedRecord, advance
 from tidelog_projections.tables.rows import (
     POSITION_COLUMNS,
@@ -237,6 +238,7 @@ class _BatchWriter:
             self.names,
             history_table,
         )
+        changes.keys = await read_keys(self.connection, _of_type(events, KeyEvent))
         for event in events:
             changes.add(event)
         return changes
@@ -305,6 +307,7 @@ async def write_changes(connection: Connection, changes: Changes) -> bool:
     if workflows:
         await connection.execute(DELETE_EMPTY, [row[0] for row in workflows])
     await execute_rows(connection, ADD_ACTIVITY, changes.activity.rows())
+    await write_keys(connection, changes.keys)
     await write_schedules(connection, changes.schedules)
     await execute_rows(connection, _INSERT_AUDIT, changes.audit)
     return is_complete

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import batched
 from typing import TYPE_CHECKING, Final
 
 import asyncpg
 
-from tidelog_events.identity import Partition, Sequence
+from tidelog_events.identity import ALL_QUEUES, Partition, Sequence
 from tidelog_events.transitions import JobTransition
 from tidelog_postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
 from tidelog_postgres.errors import LockLost, ProjectionRefused
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from tidelog_events.identity import JobId
     from tidelog_events.instants import Instant
+    from tidelog_events.key_controls import KeyControls
     from tidelog_events.record import JobRecord
     from tidelog_events.schedule_record import ScheduleRecord
     from tidelog_events.steps import StepRecord
@@ -155,6 +156,7 @@ class Rebuild:
         schedules: Iterable[ScheduleRecord],
         jobs: Iterable[RestoredJob],
         position: ProjectionPosition,
+        keys: Iterable[KeyControls] = (),
     ) -> None:
         """Write the state of one partition, and the position at which its transitions begin.
 
@@ -163,6 +165,7 @@ class Rebuild:
             schedules: all its schedules.
             jobs: all its jobs.
             position: before the first transition that the log still has.
+            keys: the controls of its concurrency keys.
         """
         if position.sequence >= 0:
             self._last_deleted[position.partition] = position.sequence
@@ -170,8 +173,14 @@ class Rebuild:
         for schedule in schedules:
             changes.schedules.put(schedule)
         await self._write(changes)
-        rest = iter(jobs)
-        while chunk := list(islice(rest, _ROWS_AT_ONCE)):
+        for some_keys in batched(keys, _ROWS_AT_ONCE, strict=False):
+            changes = Changes({})
+            changes.keys = {(each.queue, each.concurrency_key): each for each in some_keys}
+            changes.partition_of = {
+                each.queue: each.partition for each in some_keys if each.queue != ALL_QUEUES
+            }
+            await self._write(changes)
+        for chunk in batched(jobs, _ROWS_AT_ONCE, strict=False):
             changes = Changes({}, names=self._names)
             for job in chunk:
                 changes.put(job.record, job.parents, job.steps)

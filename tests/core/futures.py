@@ -18,7 +18,6 @@ from tidelog.core.decision import Decision
 from tidelog.core.messages import target_of
 from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
-from tidelog.core.state.turns import Turns
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.states import JobState
@@ -39,7 +38,7 @@ def forget_what_no_takeover_keeps(state: PartitionState) -> None:
             state.parking.unpark(queue, parked)
     for name, settings in state.settings.items():
         if settings.fair:
-            state.queue(name).switch_to(Turns(settings, state.jobs, state.key_buckets))
+            state.queue(name).rebuild()
 
 
 def copy_of(state: PartitionState) -> PartitionState:
@@ -128,5 +127,9 @@ def _operator(state: PartitionState) -> Iterator[WireObject]:
             yield {"type": "close_batch", "job_id": job.job_id}
     for name in sorted(state.settings):
         yield playing.resume(name)
+    for name in sorted(state.keys):
+        queue, _, key = name.partition("/")
+        partition = state.partition if queue == "*" else None
+        yield {"type": "resume_key", "queue": queue, "concurrency_key": key, "partition": partition}
     for schedule_id in sorted(state.schedules):
         yield playing.remove_schedule(schedule_id)

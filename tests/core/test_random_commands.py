@@ -94,6 +94,7 @@ class TwinMachine(RuleBasedStateMachine):
         forget_what_no_takeover_keeps(state)
         for served in self.log.served.values():
             served.clear()
+        self.log.rounds.clear()
         self.stored.commit(self.position, self.now)
         assert self.restarted.restart().positions == InputPositions(self.position, 0)
         assert durable_parts(self.restarted.state) == durable_parts(state)
@@ -177,7 +178,7 @@ def durable_parts(state: PartitionState) -> object:
         {job_id: of_job(job) for job_id, job in state.jobs.items()},
         {name: (queue.leased, queue.granted) for name, queue in state.queues.items() if queue.leased},
         {name: keys for name, queue in state.queues.items() if (keys := listed(queue.unique))},
-        (state.settings, state.schedules, state.key_buckets),
+        (state.settings, state.schedules, state.keys, state.key_buckets),
         {parent_id: set(children) for parent_id, children in state.waiting_by_parent.items()},
         state.retained.references,
         (state.sequence, state.now),
@@ -216,6 +217,7 @@ OUTCOMES: st.SearchStrategy[WireObject] = st.sampled_from(
         {"outcome": "Cancelled"},
         {"outcome": "Unroutable", "reason": "r"},
         {"outcome": "Returned", "next_due": "1970-01-01T00:00:09Z", "pause_queue": True},
+        {"outcome": "Returned", "next_due": "1970-01-01T00:00:12Z", "pause_key": True},
         {"outcome": "Returned"},
         {"outcome": "Returned", "unstarted": True},
         {"outcome": "Success", "waited": 0.25},
@@ -508,6 +510,25 @@ class JobMachine(TwinMachine):
         self.command({"type": "set_fairness", "queue": queue, "fair": fair})
         self.claim(queue, "v", 2, None)
         self.command({"type": "set_key_rate_limit", "queue": queue, "limit": rate, "window_seconds": 3})
+        self.work(data, queue, "w", 3)
+
+    @rule(data=st.data(), queue=st.sampled_from("qr*"), key=st.sampled_from("ab"))
+    def pause_or_resume_key(self, data: st.DataObject, queue: str, key: str) -> None:
+        change = data.draw(
+            st.sampled_from([{"type": "pause_key"}, {"type": "pause_key", "duration_seconds": 3}])
+            | st.just({"type": "resume_key"})
+        )
+        partition = 0 if queue == "*" else None
+        self.command({**change, "queue": queue, "concurrency_key": key, "partition": partition})
+        self.work(data, queue.replace("*", "q"), "w", 3)
+
+    @rule(data=st.data(), queue=QUEUES, key=st.sampled_from("ab"))
+    def set_key(self, data: st.DataObject, queue: str, key: str) -> None:
+        rates = [None, *({"limit": limit, "window_seconds": 5, "burst": limit} for limit in (1, 3))]
+        values = {"limit": [None, 1, 3], "rate": rates, "weight": [None, 2, 3]}
+        optional = {name: st.sampled_from(each) for name, each in values.items()}
+        fields = data.draw(st.fixed_dictionaries({}, optional=optional))
+        self.command({"type": "set_key", "queue": queue, "concurrency_key": key, **fields})
         self.work(data, queue, "w", 3)
 
     @rule(queue=QUEUES, bound=st.sampled_from([None, 1, 2]))

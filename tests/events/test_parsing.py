@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import structs
+from msgspec import UNSET, structs
 from tests.events.samples import COMMANDS
 
 from tidelog_events.bounds import cut_text
@@ -235,7 +235,8 @@ def test_null_means_absent_in_optional_fields(kind: str) -> None:
 
     command = parse({**required, **nulls})
     assert isinstance(command, Command)
-    assert command == parse(required)
+    removed = {field.name: None for field in fields if field.default is UNSET}  # there, null is a value
+    assert command == structs.replace(parse(required), **removed)
 
 
 def test_values_are_converted() -> None:

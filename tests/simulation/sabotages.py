@@ -21,10 +21,10 @@ from tidelog.core import changelog
 from tidelog.core.decision import Decision
 from tidelog.core.rules import dependencies, steps
 from tidelog.core.state import checkpoint
-from tidelog.core.state.queue import OrderLines
+from tidelog.core.state.keys import KeyBuckets
+from tidelog.core.state.order_lines import OrderLines
 from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
-from tidelog.core.state.turns import KeyBuckets
 from tidelog.handler.durable import steps as strict_steps
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.branches import RaceDecision
@@ -216,10 +216,10 @@ def outcome_lacks_the_cursor(_real, *_):
     pass
 
 
-@_sabotage(KeyBuckets, "take", {Invariant.FUTURE})
-def bucket_of_a_key_is_not_stored(real, buckets, queue, key, *args):
-    real(buckets, queue, key, *args)
-    del buckets.changed[f"{queue}/{key}"]
+@_sabotage(KeyBuckets, "put", {Invariant.FUTURE})
+def bucket_of_a_key_is_not_stored(real, buckets, bucket):
+    real(buckets, bucket)
+    del buckets.changed[bucket.name]
 
 
 @_sabotage(changelog, "_rebuild_indexes", {Invariant.FUTURE})

@@ -1,4 +1,4 @@
-"""Follow-ups, undos and members inherit a concurrency key."""
+"""Follow-ups, calls, undos and members inherit a concurrency key."""
 
 import asyncio
 from collections import Counter
@@ -33,8 +33,28 @@ async def fan_out(ctx: JobContext) -> None:
 
 @app.job("gather")
 async def gather(ctx: StrictContext) -> None:
-    key = ctx.concurrency_key
-    await ctx.gather(*(ctx.call(f"work {number}", work.job(), concurrency_key=key) for number in range(5)))
+    await ctx.gather(*(ctx.call(f"work {number}", work.job()) for number in range(5)))
+
+
+@app.job("gather-beside")
+async def gather_beside(ctx: StrictContext) -> None:
+    calls = (ctx.call(f"work {number}", work.job(), timeout=20) for number in range(5))
+    await ctx.gather(ctx.step("slow", asyncio.sleep, 30), *calls)
+
+
+@app.job("race")
+async def race(ctx: StrictContext) -> str:
+    return (
+        await ctx.race("first", child=ctx.call("child", work.job()), step=ctx.step("slow", asyncio.sleep, 6))
+    )[0]
+
+
+@app.job("choose-calls")
+def choose_calls(ctx: StrictContext) -> None:
+    ctx.call_blocking("inherits", "work", {}, key="inherits")
+    ctx.call_blocking("named", work.job(), key="named", concurrency_key="globex")
+    ctx.call_blocking("without", work.job(), key="without", concurrency_key=False)
+    ctx.call_blocking("declared", declared.job("example.org"), key="declared")
 
 
 @app.job("beside")
@@ -65,7 +85,7 @@ async def h():
         yield harness
 
 
-@pytest.mark.parametrize("starter", [fan_out, gather], ids=lambda each: each.wire_name)
+@pytest.mark.parametrize("starter", [fan_out, gather, gather_beside], ids=lambda each: each.wire_name)
 async def test_the_limit_of_a_tenant_holds_for_the_jobs_that_its_job_starts(h, starter):
     for tenant in ("acme", "globex"):
         await h.enqueue(starter.job(), concurrency_key=tenant)
@@ -83,7 +103,43 @@ async def test_the_follow_ups_of_a_job_without_a_key_run_at_once(h):
 async def test_a_child_runs_beside_a_step_of_its_caller_under_a_limit_of_one(h):
     await h.enqueue(beside.job(), concurrency_key="acme")
     await h.run_until_idle()
-    assert [job.state for job in h.jobs()] == ["Succeeded", "Succeeded"]
+    assert [(job.state, job.concurrency_key) for job in h.jobs()] == [("Succeeded", "acme")] * 2
+
+
+@pytest.mark.parametrize("fair", [False, True])
+async def test_only_the_child_gets_the_slot_of_its_caller(h, fair):
+    await h.set_fairness("default", fair)
+    racing = await h.enqueue(race.job(), concurrency_key="acme")
+    await h.enqueue_many(NewJob(work.job(), concurrency_key="acme") for _ in range(20))
+    await h.advance(0.9)
+    assert [job.caller is not None for job in h.jobs(wire_name="work") if job.attempt] == [True]
+    await h.run_until_idle()
+    assert await h.client.result(racing) == "child"
+    assert most == {"acme": 1}
+
+
+async def test_a_child_in_the_slot_of_its_caller_obeys_the_pause_and_the_rate_of_their_key(h):
+    await h.set_key("default", "acme", rate="1/2s")
+    await h.enqueue(gather_beside.job(), concurrency_key="acme")
+    await h.advance(5.5)
+    assert len(h.jobs(state="Succeeded")) == 2
+    await h.pause_key("default", "acme", duration=5)
+    await h.advance(4.9)
+    assert len(h.jobs(state="Succeeded")) == 2
+    await h.advance(5.2)
+    assert len(h.jobs(state="Succeeded")) == 5
+
+
+async def test_a_call_inherits_the_key_unless_it_names_or_declares_one(h):
+    await h.enqueue(choose_calls.job(), key="caller", concurrency_key="acme")
+    await h.run_until_idle()
+    assert {job.job_id: job.concurrency_key for job in h.jobs(state="Succeeded")} == {
+        "default/caller": "acme",
+        "default/inherits": "acme",
+        "default/named": "globex",
+        "default/without": None,
+        "default/declared": "example.org",
+    }
 
 
 async def test_a_named_or_declared_key_comes_first_and_a_client_passes_none_on(h):

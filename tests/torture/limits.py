@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from fractions import Fraction
 
 from msgspec.structs import replace
+from tests.core.key_checker import OwnControls
 from tests.torture.undos import begins_undos
 
 from tidelog_events.causes import is_dropped
@@ -18,6 +19,7 @@ from tidelog_events.transitions import (
     JobEvent,
     JobSkipped,
     JobTransition,
+    KeyEvent,
     KeyLimitSet,
     KeyRateLimitSet,
     Leased,
@@ -49,6 +51,7 @@ class Limits:
         self._key_limits: dict[QueueName, int | None] = {}
         self._rates: dict[QueueName, KeyRateLimitSet] = {}
         self._full_at: dict[Key, Fraction] = {}
+        self._own = OwnControls()
         self._paused: dict[QueueName, Instant | None] = {}
 
     def check(self, event: Transition) -> Iterator[str]:
@@ -70,11 +73,27 @@ class Limits:
                     key = job.queue, job.concurrency_key
                     if self._full_at.get(key, event.at) < event.at:
                         del self._full_at[key]
+            case _:
+                yield from self._check_setting(event)
+
+    def _check_setting(self, event: Transition) -> Iterator[str]:
+        match event:
             case KeyLimitSet():
                 self._key_limits[event.queue] = event.limit
             case KeyRateLimitSet():
                 self._rates[event.queue] = event
-                self._full_at = {key: at for key, at in self._full_at.items() if key[0] != event.queue}
+                self._full_at = {
+                    key: at
+                    for key, at in self._full_at.items()
+                    if key[0] != event.queue or self._own.value(*key, "rate")
+                }
+            case KeyEvent():
+                key = event.queue, event.concurrency_key
+                rate = self._own.value(*key, "rate")
+                if not self._own.see(event):
+                    yield f"the pause of {event.concurrency_key} ended too early"
+                if rate != self._own.value(*key, "rate"):
+                    self._full_at.pop(key, None)
             case QueuePaused():
                 self._paused[event.queue] = event.until
             case QueueResumed():
@@ -103,7 +122,7 @@ class Limits:
             if job.order_key is not None and self._lines.get((job.queue, job.order_key), [])[:1] != [job_id]:
                 yield f"{job_id} started before an earlier job of its key had ended"
             if job.concurrency_key is not None:
-                yield from self._check_key(key, event)
+                yield from self._check_key(job, event)
         elif job_id in self._running and event.state is not JobState.LEASED:
             self._running.remove(job_id)
             self._leased[key] -= 1
@@ -116,9 +135,21 @@ class Limits:
         ):
             self._end_in_order((job.queue, job.order_key), event)
 
-    def _check_key(self, key: Key, event: Leased) -> Iterator[str]:
-        limit, rate = self._key_limits.get(event.queue), self._rates.get(event.queue)
-        if limit is not None and self._leased[key] > limit:
+    def _is_guest(self, job: Enqueued) -> bool:
+        """Whether a child is the only one in the slot of its caller."""
+        key = job.queue, job.concurrency_key
+        running = [self._jobs[job_id] for job_id in self._running - {job.job_id}]
+        same_key = [other for other in running if (other.queue, other.concurrency_key) == key]
+        hosts = {other.job_id for other in same_key} - {one.caller.job_id for one in same_key if one.caller}
+        return job.caller is not None and job.caller.job_id in hosts
+
+    def _check_key(self, job: Enqueued, event: Leased) -> Iterator[str]:
+        key = job.queue, job.concurrency_key
+        limit = self._own.value(*key, "limit") or self._key_limits.get(event.queue)
+        rate = self._own.value(*key, "rate") or self._rates.get(event.queue)
+        if self._own.is_paused(event.partition, *key):
+            yield f"{event.job_id} started while its key was paused"
+        if limit is not None and self._leased[key] > limit and not self._is_guest(job):
             yield f"{event.job_id} started above the limit of its key"
         if rate is not None and rate.limit is not None:
             interval = Fraction(rate.window_seconds, rate.limit)

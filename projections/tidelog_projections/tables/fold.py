@@ -18,6 +18,7 @@ from msgspec import Struct, field, structs
 
 from tidelog_events.causes import CancelCause
 from tidelog_events.identity import (
+    ALL_QUEUES,
     NO_SEQUENCE,
     CommandId,
     JobId,
@@ -29,6 +30,7 @@ from tidelog_events.identity import (
 )
 from tidelog_events.instants import Instant, from_seconds, to_seconds
 from tidelog_events.jsontext import JsonBytes, loads
+from tidelog_events.key_controls import KEY_TARGET, KeyControls
 from tidelog_events.limits import UNLIMITED, LimitName, Limits, Rate, overridden
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
@@ -48,8 +50,11 @@ from tidelog_events.transitions import (
     JobSignalled,
     JobSkipped,
     JobTransition,
+    KeyEvent,
     KeyLimitSet,
+    KeyPaused,
     KeyRateLimitSet,
+    KeyResumed,
     Leased,
     LimitsDeclared,
     Purged,
@@ -70,6 +75,7 @@ from tidelog_postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
 from tidelog_projections.tables.history import STORED_TRANSITIONS, FirstTransitions, History
 from tidelog_projections.tables.job_steps import JobStepChanges
+from tidelog_projections.tables.key_controls import KeyRows
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
 from tidelog_projections.tables.step_notes import StepNoteChanges
@@ -253,6 +259,8 @@ class Changes:
         self._has_first_transitions = history is not History.OFF and history_table == STORED_TRANSITIONS
         self._now = Instant(0)
         self.queues: dict[QueueName, QueueRow] = dict(queues or {})
+        self.keys: KeyRows = {}
+        """The controls of the keys that the events change. Add the stored ones before the first event."""
         self.schedules = ScheduleChanges(schedules or {})
         self.audit: list[AuditRow] = []
         self.counts: Counter[tuple[str, QueueName, JobState]] = Counter()
@@ -285,6 +293,10 @@ class Changes:
             self._add_queue_event(event)
         elif isinstance(event, ScheduleEvent):
             self.schedules.add(event)
+        elif isinstance(event, KeyEvent):
+            self.keys.setdefault((event.queue, event.concurrency_key), KeyControls.before(event)).apply(event)
+            if event.queue != ALL_QUEUES:
+                self.partition_of[event.queue] = event.partition
         if event.AUDIT is not None and not _is_automatic(event):
             self._add_audit(event, event.AUDIT)
 
@@ -304,13 +316,16 @@ class Changes:
         self.job_steps.put(record.job_id, steps)
 
     def _add_audit(self, event: Transition, audit: AuditSpec) -> None:
+        target = event.record_key
+        if isinstance(event, KeyEvent):
+            target = f"{KEY_TARGET}{event.queue}/{event.concurrency_key}"
         self.audit.append(
             AuditRow(
                 event.partition,
                 event.sequence,
                 storable(event.actor),
                 audit.action,
-                event.record_key,
+                target,
                 event.at,
                 audit.result.value,
                 event.cause_command_id,
@@ -461,9 +476,9 @@ def is_audited(event: Transition) -> bool:
 def _is_automatic(event: Transition) -> bool:
     """Whether a worker, a timer or another job caused the event, not an operator's command."""
     match event:
-        case BatchClosed() | QueuePaused():
+        case BatchClosed() | QueuePaused() | KeyPaused():
             return event.worker_id is not None
-        case QueueResumed() | JobSkipped() | Requeued() | CancelRequested() | JobResumed():
+        case QueueResumed() | KeyResumed() | JobSkipped() | Requeued() | CancelRequested() | JobResumed():
             return event.automatic
         case JobSignalled():
             return event.kind is not StepKind.SIGNAL

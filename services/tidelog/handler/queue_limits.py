@@ -13,7 +13,7 @@ from tidelog_events.fields import QUEUE, InvalidValue, read_fields
 from tidelog_events.identity import QueueName
 from tidelog_events.jsontext import Json
 from tidelog_events.limits import UNLIMITED, LimitName, Limits
-from tidelog_events.spellings import parse_rate
+from tidelog_events.spellings import rate_fields
 
 _logger: Final = logging.getLogger("tidelog.worker")
 
@@ -76,14 +76,10 @@ def _read_option(name: str, value: object) -> Json:
     """An option as a field of `Limits`. A rate is written as `100/min`, or as `100/min burst 10`."""
     if name not in (LimitName.RATE, LimitName.KEY_RATE) or value is None:
         return value  # type: ignore[return-value]  # `read_fields` refuses what is not JSON
-    rate, has_burst, burst = str(value).partition(" burst ")
     try:
-        limit, window = parse_rate(rate.strip())
-        return {"limit": limit, "window_seconds": window, "burst": int(burst) if has_burst else limit}
-    except ValueError:
-        raise InvalidValue(
-            f'is {value!r}; write for example "100/min", "20/10s" or "100/min burst 10"', f".{name}"
-        ) from None
+        return rate_fields(value)
+    except ValueError as error:
+        raise InvalidValue(str(error), f".{name}") from None
 
 
 def check_queue_names(declared: Mapping[QueueName, Limits], used: Collection[QueueName]) -> None:

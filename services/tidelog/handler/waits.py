@@ -22,11 +22,14 @@ class Waiting(BaseException):
 
     next_calls: tuple[NextCall, ...] = ()
 
-    def __init__(self, wait: WaitSpec, end: DueTime, *, pause_queue: bool = False) -> None:
+    def __init__(
+        self, wait: WaitSpec, end: DueTime, *, pause_queue: bool = False, pause_key: bool = False
+    ) -> None:
         super().__init__()
         self.wait = wait
         self.end = end
         self.pause_queue = pause_queue
+        self.pause_key = pause_key
 
     @classmethod
     def for_all(cls, waits: list[NamedWait], *, all_calls: bool = False) -> Waiting:
@@ -62,6 +65,7 @@ class Snooze(Waiting):
         delay: seconds, or a timedelta. Not together with `at`.
         at: a time with a time zone. A time in the past means now.
         pause_queue: no worker starts a job of the queue until then, for example after an HTTP 429.
+        pause_key: the same for the jobs of the queue that have this job's concurrency key, if it has one.
 
     Raises:
         ValueError: as for `TryAgain`.
@@ -70,10 +74,18 @@ class Snooze(Waiting):
     __module__ = "tidelog"
 
     def __init__(
-        self, delay: float | timedelta | None = None, *, at: datetime | None = None, pause_queue: bool = False
+        self,
+        delay: float | timedelta | None = None,
+        *,
+        at: datetime | None = None,
+        pause_queue: bool = False,
+        pause_key: bool = False,
     ) -> None:
         super().__init__(
-            WaitSpec(kind=WaitKind.SNOOZE), DueTime.of("Snooze", delay, at), pause_queue=bool(pause_queue)
+            WaitSpec(kind=WaitKind.SNOOZE),
+            DueTime.of("Snooze", delay, at),
+            pause_queue=bool(pause_queue),
+            pause_key=bool(pause_key),
         )
 
 

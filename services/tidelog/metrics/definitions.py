@@ -83,7 +83,9 @@ WAIT = _define("histogram", "job_wait_seconds", "How long jobs were due before a
 JOBS = _define(
     "gauge", "queue_jobs", "Jobs that have not ended, or are dead-lettered or quarantined.", "queue", "state"
 )
-DUE = _define("gauge", "queue_due_jobs", "Jobs that are due and wait for a worker.", "queue")
+DUE = _define(
+    "gauge", "queue_due_jobs", "Jobs that are due, unless the controls of their own key hold them.", "queue"
+)
 OLDEST = _define("gauge", "queue_oldest_due_seconds", "How long the oldest due job has been due.", "queue")
 DEMAND = _define(
     "gauge",

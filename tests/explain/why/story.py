@@ -159,7 +159,7 @@ class Story:
     def activity(self, job):
         queue, key, reason = self.state.queue(QUEUE), job.concurrency_key, self.reason[job.job_id]
         settings, waits = queue.settings, job.state == "AwaitingParent"
-        bucket = key and settings.key_rate and self.state.key_buckets.bucket(QUEUE, key, settings.key_rate)
+        bucket = key and queue.keys.bucket(key)
         candidates = [
             (job.state == "Leased", "running", None),
             (job.due_time > self.now, reason, job.wait.name if job.wait and reason != "delayed" else None),
@@ -169,7 +169,7 @@ class Story:
             (waits, "members", None),
             (job.paused, "job_paused", "eve"),
             (settings.paused, "queue_paused", settings.paused_by),
-            (queue.is_full(key), "key_limit", key),
+            (key and queue.is_full(key), "key_limit", key),
             (queue.room == 0, "limit", str(settings.limit)),
             (bucket and not bucket.tokens(self.now), "key_rate", key),
             (queue.room_at(self.now) == 0, "rate", None),

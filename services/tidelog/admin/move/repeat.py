@@ -12,9 +12,10 @@ from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.exchange import Exchange
 from tidelog.util.clock import wall_clock
 from tidelog_events import commands
-from tidelog_events.identity import JobId, queue_of
+from tidelog_events.identity import ALL_QUEUES, JobId, queue_of
 from tidelog_events.instants import SECOND, parse_instant
 from tidelog_events.jsontext import NULL, loads
+from tidelog_events.key_controls import KEY_TARGET
 from tidelog_events.replies import Result
 from tidelog_projections.read import lost_changes
 
@@ -64,6 +65,10 @@ def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
     value: Any = loads(saved.value or NULL)
     if issubclass(cls, commands.QueueCommand):
         fields = {"queue": target, **(value or {})}
+        if issubclass(cls, commands.KeyCommand):
+            fields["queue"], fields["concurrency_key"] = target.removeprefix(KEY_TARGET).split("/", 1)
+            if fields["queue"] == ALL_QUEUES:
+                fields["partition"] = saved.partition
         if until := fields.pop("until", None):
             fields["duration_seconds"] = max((parse_instant(until) - wall_clock()) / SECOND, 0.001)
     elif cls in (commands.PauseSchedule, commands.ResumeSchedule):

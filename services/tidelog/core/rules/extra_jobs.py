@@ -18,21 +18,26 @@ from tidelog_events.transitions import ExtraLease
 
 def extra_lease(decision: Decision, queue: Queue, command: Claim) -> ExtraLease | None:
     """The terms of a claim's extra jobs. None if it gets none, as from a queue with limits or turns."""
-    if not (command.prefetch and command.start_within and command.command_id and queue.settings.is_open):
+    if not (command.prefetch and command.start_within and command.command_id):
+        return None
+    if not queue.settings.is_open or queue.turns is not None:
         return None
     start_by = later(decision.now, min(command.start_within, command.lease_seconds))
     return ExtraLease(slots=command.max_jobs, start_by=start_by)
 
 
-def may_wait(decision: Decision, job_id: JobId | None) -> bool:
+def may_wait(decision: Decision, queue: Queue, job_id: JobId | None) -> bool:
     """Whether a job can bear a lease under which it never starts. No job gets two such leases.
 
     A deadline could pass meanwhile. A unique key treats a leased job as one that has begun, and could cancel
     it when it is released. A durable handler tells from `attempt` that a job with steps was just requeued.
+    A limit would count the job as running.
     """
     if job_id is None:
         return False
     job = decision.state.jobs.whole(job_id)
+    if job.concurrency_key in queue.keys.own:
+        return False
     return not job.attempt and job.deadline is None and job.unique_key is None and job.journal is None
 
 

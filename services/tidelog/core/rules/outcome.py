@@ -13,6 +13,7 @@ from tidelog.core.rules.calls import keep_next_calls, next_calls_of
 from tidelog.core.rules.deadlines import drop_if_overdue, skip_late_job
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.followups import start_follow_ups
+from tidelog.core.rules.key_control import pause_key_for_worker
 from tidelog.core.rules.lease import leased_job, save_cursor
 from tidelog.core.rules.queue_control import pause_for_worker
 from tidelog.core.rules.steps import begin_wait
@@ -155,6 +156,8 @@ def _apply_return(
         decision.state.parking.note_release(job.job_id, command.worker_id)
     if row.pause_queue and row.next_due is not None:
         pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
+    if row.pause_key and row.next_due is not None:
+        pause_key_for_worker(decision, job, row.next_due, command.worker_id)
     if row.cursor is not UNSET:
         save_cursor(decision, job, command, row.cursor)
 

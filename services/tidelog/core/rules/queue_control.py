@@ -9,6 +9,7 @@ from tidelog.core.state.entities import QueueSettings
 from tidelog_events.commands import PauseQueue, ResumeQueue
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Instant, later
+from tidelog_events.key_controls import KeyControls
 from tidelog_events.replies import Result
 from tidelog_events.transitions import QueuePaused, QueueResumed
 
@@ -17,7 +18,7 @@ def pause_queue(decision: Decision, command: PauseQueue) -> None:
     """Stop starting jobs from the queue. Running jobs continue."""
     settings, duration = decision.state.queue(command.queue).settings, command.duration_seconds
     until = None if duration is None else later(decision.now, duration)
-    if until is not None and _is_paused_until(settings, until):
+    if until is not None and is_paused_until(settings, until):
         until = settings.paused_until
     fields = decision.event_fields()
     decision.emit(QueuePaused(**fields, actor=command.actor, queue=command.queue, until=until))
@@ -25,19 +26,22 @@ def pause_queue(decision: Decision, command: PauseQueue) -> None:
     decision.reply(command, Result.OK)
 
 
-def await_extra_jobs(decision: Decision, queue: QueueName) -> None:
+def await_extra_jobs(decision: Decision, name: QueueName, key: str | None = None) -> None:
     """Confirm a pause or a limit only when no worker can start an extra job that it has got before."""
-    for lease in decision.state.queue(queue).extra_leases.values():
-        decision.not_before = max(lease.start_by, decision.not_before or lease.start_by)
+    queue = decision.state.queue(name)
+    if key is None or key in queue.leased_by_key:
+        for lease in queue.extra_leases.values():
+            decision.not_before = max(lease.start_by, decision.not_before or lease.start_by)
 
 
 def pause_for_worker(decision: Decision, queue: QueueName, until: Instant, worker_id: WorkerId) -> None:
     """Pause a queue for as long as one of its jobs is snoozed, unless it is paused for that long anyway."""
-    if until > decision.now and not _is_paused_until(decision.state.queue(queue).settings, until):
+    if until > decision.now and not is_paused_until(decision.state.queue(queue).settings, until):
         decision.emit(QueuePaused(**decision.event_fields(), queue=queue, until=until, worker_id=worker_id))
 
 
-def _is_paused_until(settings: QueueSettings, until: Instant) -> bool:
+def is_paused_until(settings: QueueSettings | KeyControls, until: Instant) -> bool:
+    """Whether a queue or a key is paused for at least so long."""
     return settings.paused and (settings.paused_until is None or settings.paused_until >= until)
 
 

@@ -1,7 +1,7 @@
 """The state of one partition: its tables, and the indexes that make decisions fast.
 
-Tables survive a restart (`entities.py`). Everything else is rebuilt from them. Jobs, queue settings and
-schedules change only by events, which `evolve` applies. Rules change the rest directly: pending enqueues,
+Tables survive a restart (`entities.py`). Everything else is rebuilt from them. Jobs, queue settings, keys
+and schedules change only by events, which `evolve` applies. Rules change the rest directly: pending enqueues,
 remote dependents and parked claims.
 
 No part refers back to the state. Engines exempt it from garbage collection, so a cycle would never be freed.
@@ -30,12 +30,13 @@ from tidelog.core.state.entities import (
     Table,
     id_digest,
 )
-from tidelog.core.state.queue import ClaimKey, OrderLines, Queue
+from tidelog.core.state.keys import KeyBuckets, KeyTable, QueueKeys
+from tidelog.core.state.order_lines import OrderLines
+from tidelog.core.state.queue import ClaimKey, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.state.silences import Silences
 from tidelog.core.state.timers import Timers, earliest
-from tidelog.core.state.turns import KeyBuckets, Turns
 from tidelog_events.commands import RecordStep, WatchJob
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant
@@ -93,6 +94,7 @@ class PartitionState:
         self.schedules: Table[ScheduleId, ScheduleEntry] = Table(
             ScheduleEntry, "%", attrgetter("schedule_id")
         )
+        self.keys = KeyTable()
         self.key_buckets = KeyBuckets()
 
         # Dependencies
@@ -163,6 +165,7 @@ class PartitionState:
             self.pending,
             self.remote_dependents,
             self.schedules,
+            self.keys,
             self.key_buckets,
             self.jobs.purged,
         )
@@ -177,9 +180,8 @@ class PartitionState:
         queue = self.queues.get(name)
         if queue is None:
             settings = self.settings.get(name) or QueueSettings(name=name)
-            queue = self.queues[name] = Queue(settings, self.jobs, Crew(name, self.rests))
-            if settings.needs_turns:
-                queue.turns = Turns(settings, self.jobs, self.key_buckets)
+            keys = QueueKeys(settings, self.keys, self.key_buckets)
+            queue = self.queues[name] = Queue(settings, self.jobs, Crew(name, self.rests), keys)
         queue.is_used = True
         return queue
 
@@ -268,8 +270,8 @@ class PartitionState:
             first = timers.first()
             if first is not None:
                 yield first
-        if self.settings:
-            firsts = self.pause_timers.first(), self.key_buckets.timers.first()
+        if self.settings or self.keys or self.key_buckets:
+            firsts = self.pause_timers.first(), self.keys.timers.first(), self.key_buckets.timers.first()
             yield from (first for first in firsts if first is not None)
         if not self.has_backlog and (first := self.signal_timers.first()) is not None:
             yield first

@@ -1,6 +1,6 @@
 """Chooses the next job of a queue by its concurrency key (docs/contract/queues.md).
 
-A queue with fair turns, or with a rate for each key, moves its due jobs into a *lane* for each key. A heap
+A queue with fair turns, or with a rate for any key, moves its due jobs into a *lane* for each key. A heap
 has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
 its new place when a claim comes. Only the token buckets are stored, so turns start again after a takeover.
 
@@ -9,6 +9,11 @@ keys take the same turns for every worker, among the jobs that it may get.
 
 A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
 turn is remembered, since it would otherwise count as a new key each time, and go first.
+
+Weights work in two ways. A key with the weight 3 counts three leased jobs as one, which divides the slots.
+And its turn comes back in a third of a round, which divides the starts if there are fewer slots than keys.
+The slots may force a key to start early, so the others may catch up on a few rounds. A key without jobs saves
+up no such credit.
 """
 
 from __future__ import annotations
@@ -17,25 +22,28 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from operator import attrgetter
 from typing import Final, TypeAlias
 
 from tidelog.core.state.cold import AnyJob
-from tidelog.core.state.entities import Job, QueueSettings, Table
+from tidelog.core.state.entities import Job, QueueSettings
+from tidelog.core.state.keys import QueueKeys
 from tidelog.core.state.kinds import Choice, Kind, kind_of
-from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.timers import MIN_STALE, Timers
-from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, Sequence
+from tidelog_events.identity import NO_SEQUENCE, JobId, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import LEASED, SCHEDULED, JobState
-from tidelog_events.wire import derive
 
 DueJobs: TypeAlias = list[tuple[int, Sequence, JobId]]
 """A heap of due jobs in claim order: rank, enqueue sequence and id. Entries may be stale."""
-_Turn: TypeAlias = tuple[int, Sequence, int, Sequence, str]
-"""The sort key of a lane: leased jobs, last lease, rank and sequence of its first job, concurrency key."""
+_Turn: TypeAlias = tuple[int, tuple[int, Sequence], int, Sequence, str]
+"""The sort key of a lane: leased jobs by weight, `served`, rank and sequence of its first job, and key."""
 
+_ROUND: Final = 1 << 20
+"""The time in which each key has as many turns as its weight."""
+_MAX_CREDIT: Final = 8 * _ROUND
+"""With less, the starts of a key that has few slots are more than a tenth off its weight."""
+_NEVER: Final = (0, NO_SEQUENCE)
 _NO_KEY: Final = ""
 """The lane of the jobs without a key. No key is empty."""
 _MAX_IDLE_KEYS: Final = 10_000
@@ -67,69 +75,9 @@ def first_due(due: DueJobs, jobs: Mapping[JobId, AnyJob]) -> AnyJob | None:
     return None
 
 
-class KeyBucket(TokenBucket, tag_field="version", tag=1):
-    """The bucket of one key. Its `name` is `<queue>/<key>`."""
-
-    name: str
-
-
-class KeyBuckets(Table[str, KeyBucket]):
-    """The buckets that are not full, of all queues of a partition.
-
-    A key has a bucket only from a grant until the bucket is full again. So idle keys take no memory.
-
-    Attributes:
-        timers: when each bucket is full again.
-    """
-
-    __slots__ = ("timers",)
-
-    def __init__(self) -> None:
-        super().__init__(KeyBucket, "~", attrgetter("name"))
-        self.timers: Timers[str] = Timers()
-
-    def bucket(self, queue: QueueName, key: str, full: TokenBucket) -> TokenBucket:
-        """The bucket of a key; `full` if it has none."""
-        return self.get(f"{queue}/{key}", full)
-
-    def take(self, queue: QueueName, key: str, full: TokenBucket, now: Instant) -> None:
-        """Take a token for a job that was granted."""
-        name = f"{queue}/{key}"
-        bucket = self.get(name)
-        if bucket is None:
-            bucket = self[name] = derive(KeyBucket, full, name=name)
-        bucket.take(now)
-        self.changed[name] = None
-        self.timers.set(name, bucket.full_at)
-
-    def refill(self, queue: QueueName) -> None:
-        """Fill all buckets of a queue, because its limit was set."""
-        for name in [name for name in self if name.startswith(f"{queue}/")]:
-            self._forget(name)
-
-    def convert(self, queue: QueueName, full: TokenBucket) -> None:
-        """Give all buckets of a queue a new limit, but no new tokens."""
-        for name in [name for name in self if name.startswith(f"{queue}/")]:
-            bucket = derive(KeyBucket, full, name=name)
-            bucket.keep_tokens(self[name])
-            self[name] = bucket
-            self.changed[name] = None
-            self.timers.set(name, bucket.full_at)
-
-    def forget_full(self, now: Instant, limit: int) -> None:
-        """Delete some of the buckets that are full again."""
-        for name in self.timers.take_due(now, limit):
-            self._forget(name)
-
-    def reindex(self) -> None:
-        """Set the timers after a takeover."""
-        for name, bucket in self.items():
-            self.timers.set(name, bucket.full_at)
-
-    def _forget(self, name: str) -> None:
-        del self[name]
-        self.changed[name] = None
-        self.timers.set(name, None)
+def drop_stale(due: DueJobs, jobs: Mapping[JobId, AnyJob]) -> None:
+    """Remove all stale and repeated entries from a heap."""
+    due[:] = sorted({entry for entry in due if first_due([entry], jobs)})
 
 
 @dataclass(slots=True)
@@ -139,15 +87,15 @@ class _Lane:
     Attributes:
         due: its due jobs, by the kind with which they were set aside, and under None all others.
         jobs: how many it has.
-        served: the sequence of its last lease under fair turns.
+        served: the time of its next turn, which is 0 without weights, and the sequence of its last lease.
         turns: its entry in the heap of each kind of which it may start a job.
-        waits: whether a limit keeps it from starting a due job.
+        waits: whether a pause or a limit keeps it from starting a due job.
     """
 
     due: dict[Kind | None, DueJobs] = field(default_factory=dict)
     jobs: int = 0
     leased: int = 0
-    served: Sequence = NO_SEQUENCE
+    served: tuple[int, Sequence] = _NEVER
     turns: dict[Kind | None, _Turn] = field(default_factory=dict)
     waits: bool = False
 
@@ -156,13 +104,14 @@ class Turns:
     """The lanes of a queue. `has_next` must come before `peek`, `take`, `next_token` and `has_full_key`."""
 
     __slots__ = (
-        "_buckets",
         "_busy",
         "_changed",
+        "_clock",
         "_full",
         "_heaps",
         "_idle",
         "_jobs",
+        "_keys",
         "_lanes",
         "_next_kind",
         "_settings",
@@ -170,21 +119,23 @@ class Turns:
         "size",
     )
 
-    def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, AnyJob], buckets: KeyBuckets) -> None:
+    def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, AnyJob], keys: QueueKeys) -> None:
         self.size = 0
         """The number of Scheduled and Leased jobs."""
         self._settings = settings
         self._jobs = jobs
-        self._buckets = buckets
+        self._keys = keys
+        self._clock = 0
+        """The time of the last turn. It counts rounds, and not seconds."""
         self._lanes: dict[str, _Lane] = {}
-        self._idle: OrderedDict[str, Sequence] = OrderedDict()
+        self._idle: OrderedDict[str, tuple[int, Sequence]] = OrderedDict()
         """The last turn (`served`) of each key without a lane, ordered by when its lane was removed."""
         self._heaps: dict[Kind | None, list[_Turn]] = {}
         self._next_kind: Kind | None = None
         """The heap in which `has_next` has found the next job."""
         self._changed: dict[str, _Lane] = {}
         self._busy: dict[str, _Lane] = {}
-        """Changed lanes with leased jobs. In fair turns they need no place while an idle lane has one."""
+        """Changed lanes with leased jobs up to their weight. They need no place while others have one."""
         self._full: set[str] = set()
         """The keys whose due jobs wait for the key limit."""
         self._tokens: Timers[str] = Timers()
@@ -205,18 +156,26 @@ class Turns:
         key, state = job.concurrency_key or _NO_KEY, job.state
         lane = self._lanes.get(key)
         if lane is None:
-            lane = self._lanes[key] = _Lane(served=self._idle.pop(key, NO_SEQUENCE))
+            turn, sequence = self._idle.pop(key, _NEVER)
+            lane = self._lanes[key] = _Lane(served=(max(turn, self._clock), sequence))
         leased = (state is LEASED) - (before is LEASED)
         lane.leased += leased
         if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
             lane.jobs += added
             self.size += added
-        if state is LEASED and before is SCHEDULED and self._settings.fair and isinstance(job, Job):
-            lane.served = job.sequence
+        is_fair = self._settings.fair
+        has_weights = self._keys.own_weights
+        weight = self._keys.weight(key) if has_weights else 1
+        if state is LEASED and before is SCHEDULED and is_fair and isinstance(job, Job):
+            turn = lane.served[0]
+            if has_weights:
+                self._clock = max(self._clock, turn)
+                turn = max(turn, self._clock - _MAX_CREDIT) + _ROUND // weight
+            lane.served = turn, job.sequence
         if not lane.jobs:
             self._remove(key, lane)
         elif lane.due:
-            (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
+            (self._busy if is_fair and lane.leased >= weight else self._changed)[key] = lane
 
     def add_due(self, job: AnyJob, kind: Kind | None = None) -> None:
         """Add a job that has become due. If it is paused, its entry is stale at once."""
@@ -227,7 +186,7 @@ class Turns:
             due = lane.due[kind] = []
         heappush(due, due_entry(job))
         if len(due) > 2 * lane.jobs + MIN_STALE:
-            due[:] = sorted({entry for entry in due if first_due([entry], self._jobs)})
+            drop_stale(due, self._jobs)
 
     def set_aside(self, job: AnyJob) -> None:
         """Keep a job that was just taken for the claims that may get its kind."""
@@ -237,13 +196,23 @@ class Turns:
         """Give all lanes a new place, after a setting for keys has changed."""
         self._changed = dict(self._lanes)
         if not self._settings.fair:
-            self._idle.clear()
-            for lane in self._lanes.values():
-                lane.served = NO_SEQUENCE
+            self.forget_turns()
+
+    def forget_turns(self) -> None:
+        """Let all keys start again as if they had never had a turn."""
+        self._changed, self._clock = dict(self._lanes), 0
+        self._idle.clear()
+        for lane in self._lanes.values():
+            lane.served = _NEVER
+
+    def reconsider_key(self, key: str) -> None:
+        """Give the lane of a key a new place, after its controls have changed."""
+        if (lane := self._lanes.get(key)) is not None:
+            self._changed[key] = lane
 
     def has_next(self, now: Instant, choice: Choice | None) -> bool:
         """Whether a key may start a job now."""
-        if self._settings.key_rate is not None:
+        if self._keys.has_rates:
             for key in self._tokens.take_due(now):
                 self._changed[key] = self._lanes[key]
         if self._changed:
@@ -291,7 +260,7 @@ class Turns:
             self._stop_waiting(key, lane)
         if not self._lanes:
             self._idle.clear()
-        elif lane.served != NO_SEQUENCE:
+        elif lane.served[1] != NO_SEQUENCE:
             self._idle[key] = lane.served
             if len(self._idle) > _MAX_IDLE_KEYS:
                 self._idle.popitem(last=False)
@@ -307,8 +276,9 @@ class Turns:
 
     def _place(self, key: str, lane: _Lane, now: Instant) -> None:
         """Put a lane into the heaps, or note what it waits for."""
-        settings = self._settings
-        is_limited = (settings.key_limit is not None or settings.key_rate is not None) and key != _NO_KEY
+        settings, keys = self._settings, self._keys
+        has_controls = key in keys.own or key in keys.everywhere
+        is_limited = has_controls or (bool(settings.key_limit or settings.key_rate) and key != _NO_KEY)
         if lane.waits:
             self._stop_waiting(key, lane)
         for kind in [kind for kind, due in lane.due.items() if first_due(due, self._jobs) is None]:
@@ -317,24 +287,25 @@ class Turns:
         if not lane.due or (is_limited and self._must_wait(key, lane, now)):
             lane.turns.clear()
             return
+        share = lane.leased // keys.weight(key) if has_controls else lane.leased
         for kind, due in lane.due.items():
             rank, sequence, _ = due[0]
-            turn = lane.leased if settings.fair else 0, lane.served, rank, sequence, key
+            turn = share if settings.fair else 0, lane.served, rank, sequence, key
             if turn != lane.turns.get(kind):
                 lane.turns[kind] = turn
                 heappush(self._heaps.setdefault(kind, []), turn)
 
     def _must_wait(self, key: str, lane: _Lane, now: Instant) -> bool:
-        """Whether a limit keeps a key from starting a job now. Notes which one."""
-        limit, rate = self._settings.key_limit, self._settings.key_rate
-        if limit is not None and lane.leased >= limit:
+        """Whether a pause or a limit keeps a key from starting a job now. Notes which one."""
+        keys = self._keys
+        if keys.is_paused(key):
+            lane.waits = True
+        elif (limit := keys.limit(key)) is not None and lane.leased >= limit:
             self._full.add(key)
             lane.waits = True
-        elif rate is not None:
-            token = self._buckets.bucket(self._settings.name, key, rate).next_token(now)
-            if token > now:
-                self._tokens.set(key, token)
-                lane.waits = True
+        elif keys.has_rates and (token := keys.next_token(key, now)) > now:
+            self._tokens.set(key, token)
+            lane.waits = True
         return lane.waits
 
     def _stop_waiting(self, key: str, lane: _Lane) -> None:

@@ -366,7 +366,7 @@ class BranchScheduler:
         name = next(name for name in map(snooze_name, count(1)) if name not in self._attempt.records.steps)
         until = snooze.end.from_now(self._attempt.host.now())
         waiting = Waiting.for_all([NamedWait(kind=WaitKind.SLEEP, name=name, until=until), *waits])
-        waiting.pause_queue = snooze.pause_queue
+        waiting.pause_queue, waiting.pause_key = snooze.pause_queue, snooze.pause_key
         return waiting
 
     # The end of the attempt

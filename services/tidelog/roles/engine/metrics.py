@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from tidelog.core.decision import OutgoingReply
 from tidelog.core.state.limits import demand
@@ -44,6 +44,9 @@ _RECENT_REPORTS: Final = 10_000
 """How many reports an engine remembers, to recognize their repeats."""
 _SHARE: Final = 20
 """Counting jobs may take one twentieth of a core. With a million jobs, a count is used for some seconds."""
+
+
+_HeldAt: TypeAlias = "dict[QueueName, dict[str | None, Instant]]"
 
 
 @dataclass(slots=True)
@@ -98,6 +101,7 @@ class EngineMetrics:
         self._queues: dict[str, Instant] = {}
         """The queues with a label of their own, and when each had its last event."""
         self._loads: dict[str, _Load] = {}
+        self._held_at: _HeldAt = {}
         self._count_again_at = 0.0
 
     def tally(self) -> Tally:
@@ -177,8 +181,10 @@ class EngineMetrics:
         now = self._engine.clock()
         idle = {queue for queue, used in tuple(self._queues.items()) if now - used > _IDLE}
         loads: dict[str, _Load] = {}
+        held_before, self._held_at = self._held_at, {}
         for state in states:
-            for queue, found in _count_jobs(state, now).items():
+            for queue, found in _count_jobs(state, now, held_before).items():
+                self._held_at[queue] = found.held_at
                 if found.states or found.paused or (queue in self._queues and queue not in idle):
                     loads.setdefault(self.name(queue), _Load()).add(found)
         for name in idle - loads.keys():
@@ -203,8 +209,14 @@ def read_transactions(watch: TransactionWatch) -> Iterator[Reading]:
 
 @dataclass(slots=True)
 class _Load:
-    """The jobs of a queue, or of all queues without a label of their own."""
+    """The jobs of a queue, or of all queues without a label of their own.
 
+    Attributes:
+        held_at: for each key with due jobs and controls of its own, when these were last seen to hold it
+            back. Its jobs count as waiting only since then, or a moment between two jobs would raise alerts.
+    """
+
+    held_at: dict[str | None, Instant] = field(default_factory=dict)
     states: Counter[JobState] = field(default_factory=Counter)
     due: int = 0
     oldest: int = 0
@@ -233,7 +245,7 @@ class _Load:
             yield definitions.LIMIT, (queue,), self.limit
 
 
-def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
+def _count_jobs(state: PartitionState, now: Instant, held_at: _HeldAt) -> dict[QueueName, _Load]:
     """Count the jobs of a partition, which its engine may change meanwhile."""
     counts = Counter({failed: count for failed, count in tuple(state.failed.items()) if count > 0})
     due: defaultdict[QueueName, list[AnyJob]] = defaultdict(list)
@@ -247,13 +259,7 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
         if job_state is JobState.SCHEDULED and job.due_time <= now and not job.paused:
             due[job.queue].append(job)
     loads = {
-        queue.name: _Load(
-            due=len(due[queue.name]),
-            oldest=max((now - job.due_time for job in due[queue.name]), default=0),
-            demand=_demand(state, queue, due[queue.name], now),
-            paused=int(queue.settings.paused),
-            limit=queue.settings.limit,
-        )
+        queue.name: _load_of(queue, due[queue.name], now, held_at.get(queue.name, {}))
         for queue in tuple(state.queues.values())
     }
     for (name, job_state), count in counts.items():
@@ -261,21 +267,43 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
     return loads
 
 
-def _demand(state: PartitionState, queue: Queue, due: list[AnyJob], now: Instant) -> int:
-    """How many jobs of a queue run, or could run now."""
-    settings = queue.settings
-    startable, key_limit, key_rate, rate = len(due), settings.key_limit, settings.key_rate, settings.rate
-    if key_limit is not None or key_rate is not None:
+def _load_of(queue: Queue, due: list[AnyJob], now: Instant, held_before: dict[str | None, Instant]) -> _Load:
+    """The load of a queue. Jobs that the controls of their own key hold back are no backlog."""
+    settings, keys, startable, waiting = queue.settings, queue.keys, len(due), len(due)
+    held_at: dict[str | None, Instant] = {}
+    if settings.key_limit or keys.has_rates or keys.own or keys.everywhere or held_before:
         by_key = Counter(job.concurrency_key or "" for job in due)  # a key is never empty
         startable = by_key.pop("", 0)
         for key, count in by_key.items():
-            room = count if key_limit is None else min(count, key_limit - queue.leased_by_key.get(key, 0))
-            if key_rate is not None:
-                bucket = state.key_buckets.bucket(queue.name, key, key_rate)
-                room = min(room, bucket.tokens(max(now, bucket.at)))
-            startable += max(room, 0)
+            room, is_held = _room_of(queue, key, count, now)
+            startable += room
+            if is_held:
+                waiting, held_at[key] = waiting - count, now
+            elif key in held_before or key in keys.own:
+                held_at[key] = held_before.get(key, now)
+    since = (max(job.due_time, held_at.get(job.concurrency_key, job.due_time)) for job in due)
+    rate = settings.rate
     tokens = None if rate is None else rate.tokens(max(now, rate.at))  # the engine may have moved on
-    return demand(queue.leased, startable, paused=settings.paused, limit=settings.limit, tokens=tokens)
+    return _Load(
+        held_at=held_at,
+        due=waiting,
+        oldest=now - min(since if held_at else (job.due_time for job in due), default=now),
+        demand=demand(queue.leased, startable, paused=settings.paused, limit=settings.limit, tokens=tokens),
+        paused=int(settings.paused),
+        limit=settings.limit,
+    )
+
+
+def _room_of(queue: Queue, key: str, due: int, now: Instant) -> tuple[int, bool]:
+    """How many due jobs of a key could start now, and whether its own controls let none start."""
+    keys, own = queue.keys, queue.keys.own.get(key)
+    if keys.is_paused(key):
+        return 0, True
+    limit, rate, bucket = keys.limit(key), keys.rate(key), keys.bucket(key)
+    slots = due if limit is None else max(limit - queue.leased_by_key.get(key, 0), 0)
+    tokens = due if rate is None else rate.burst if bucket is None else bucket.tokens(max(now, bucket.at))
+    is_held = own is not None and bool((own.limit and not slots) or (own.rate and not tokens))
+    return min(due, slots, tokens), is_held
 
 
 @dataclass(slots=True)

@@ -212,7 +212,8 @@ async def _restore(
         for job in snapshot.jobs.all()
         if job.job_id not in reused
     )
-    await new.restore(queues, state.schedules.values(), jobs, position)
+    keys = (entry.controls for entry in state.keys.values())
+    await new.restore(queues, state.schedules.values(), jobs, position, keys)
 
 
 def _position_before(entries: list[LogEntry], partition: Partition, offset: int) -> ProjectionPosition:

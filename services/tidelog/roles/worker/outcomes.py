@@ -220,7 +220,7 @@ def waiting(grant: Grant, wait: Waiting, now: Instant, version: int | None = Non
     """The handler has begun a snooze, a sleep or a wait for a signal."""
     row = returned(grant, due=wait.end.from_now(now))
     row.wait, row.pause_queue, row.next_calls = wait.wait, wait.pause_queue, wait.next_calls
-    row.handler_version = version
+    row.pause_key, row.handler_version = wait.pause_key, version
     return row
 
 

@@ -188,8 +188,8 @@ class ExtraJobs:
             claim.busy = {key for key in claim.busy if key not in stored}
 
     def note_end(self, key: LeaseKey, outcome: Outcome | None, now: float) -> None:
-        """A handler has ended. No further job starts if it pauses its queue, or if all slots only fail."""
-        if type(outcome) is ReturnedOutcome and outcome.pause_queue:
+        """A handler has ended. No further job starts if it pauses its queue or key, or if all slots fail."""
+        if type(outcome) is ReturnedOutcome and (outcome.pause_queue or outcome.pause_key):
             self._paused_at = now
             self.release_all(now)
         for claim in self._claims.values():
