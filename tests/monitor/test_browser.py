@@ -15,7 +15,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import BrowserContext, Page, Route, expect
 from tests.cli.running import Installation
-from tests.monitor.chromium import launched
+from tests.monitor.chromium import confirm, launched
 from tests.providers.waiting import wait_until
 
 PAGES: Final = {
@@ -257,7 +257,7 @@ def test_back_returns_to_the_same_part_of_the_list(page: Page) -> None:
     page.locator("tbody").get_by_role("checkbox").nth(10).check()
     position = page.evaluate("scrollY")
     page.get_by_role("button", name="Cancel").click()
-    page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
+    confirm(page)
     expect(page.locator("#notice")).to_have_text("1 job cancelled.")
     assert page.url == address
     page.go_back()

@@ -320,7 +320,10 @@ def test_jobs_are_rerun_once_from_the_api_their_page_and_a_list(site: Site, brow
         assert "has a copy already" in browser.post(address, **form).text
         site.installation.ended(copy.url.path.removeprefix("/jobs/"))
 
-        form["data"]["job"] = ["0 greetings/again-b", "0 greetings/again-c"]
+        form["data"]["job"] = [
+            f"{site.installation.job(each)['version']} {each}"
+            for each in ("greetings/again-b", "greetings/again-c")
+        ]
         assert "1 job rerun. 1 had a copy already." in browser.post("/ticked/rerun", **form).text
         done = api.post("/api/v1/bulk/rerun?queue=greetings&tag=again").json()
         assert done["done"] == 1
@@ -364,7 +367,10 @@ def test_copies_keep_the_order_of_their_key(site: Site, browser: httpx.Client, f
             query |= {"after": after, "limit": 500}
     page = browser.get(f"/jobs?queue={queue}&state=Cancelled")
     if front == "ticked":
-        form = {"csrf": csrf_of(page), "job": [f"0 {job['job_id']}" for job in reversed(jobs)]}
+        form = {
+            "csrf": csrf_of(page),
+            "job": re.findall(r'name="job" form="ticked" value="([^"]+)"', page.text),
+        }
         browser.post("/ticked/rerun", data=form, headers={"Referer": str(page.url)})
     elif front == "page":
         page = browser.get(unescape(re.findall(r'href="(/bulk/rerun[^"]+)"', page.text)[0]))

@@ -76,8 +76,12 @@ def act(site, browser, client, front):
             rf"(\d+) (?:jobs? )?{action[:6]}l?e?e?d\b",
             r"(\d+) had changed",
             r"Left alone, .*: (\d+)",
+            r"and (\d+) asked to stop",
         )
-        return tuple(int(found[1]) if (found := re.search(each, said)) else 0 for each in patterns)
+        done, changed, spared, asked = (
+            int(found[1]) if (found := re.search(each, said)) else 0 for each in patterns
+        )
+        return done + asked, changed, spared
 
     return apply
 

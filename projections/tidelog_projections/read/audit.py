@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.identity import CommandId, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import Result
 from tidelog_postgres.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
+from tidelog_postgres.statements import storable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -130,3 +132,23 @@ SELECT {_COLUMNS} FROM (
 async def of_queues(connection: Connection, queues: Iterable[str], since: Instant) -> list[AuditEntry]:
     """The last ten changes to the settings of some queues, the oldest first."""
     return [AuditEntry(**dict(row)) for row in await connection.fetch(_OF_QUEUES, list(queues), since)]
+
+
+class BulkEffect(NamedTuple):
+    """How many jobs a bulk action has changed, and how many of those it has only asked to stop."""
+
+    jobs: int
+    asked_to_stop: int
+
+
+_BULK_EFFECT: Final = f"""
+SELECT count(DISTINCT target),
+    count(DISTINCT target) FILTER (WHERE result = '{Result.CANCELLATION_REQUESTED}')
+FROM tidelog.audit WHERE command_id >= $1 || '-' AND command_id < $1 || '-{_LAST_CHARACTER}' AND action = $2
+"""  # noqa: S608  our own constants
+
+
+async def bulk_effect(connection: Connection, bulk_id: str, action: str) -> BulkEffect:
+    """What all requests of a bulk action have done so far, even those whose result was lost."""
+    [row] = await connection.fetch(_BULK_EFFECT, storable(bulk_id), action)
+    return BulkEffect(*row)

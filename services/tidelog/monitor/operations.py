@@ -13,6 +13,7 @@ from tidelog.client.errors import (
     WITHOUT_EFFECT,
     Duplicate,
     InvalidCommand,
+    JobChanged,
     ScheduleNotFound,
     without_effect,
 )
@@ -88,15 +89,22 @@ def scope_of(action: BulkAction) -> Scope:
 
 
 async def prepare_rerun(
-    connections: Connections, access: Access, job_id: str, generation: int | None = None
+    connections: Connections,
+    access: Access,
+    job_id: str,
+    generation: int | None = None,
+    *,
+    if_version: int | None = None,
 ) -> commands.Enqueue:
-    """The enqueue of a job's copy. Raises as `prepare`, and `Problem` if the job does not exist."""
+    """The enqueue of a job's copy. Raises as `prepare`, `Problem` without a job, or `JobChanged`."""
     known = check_job_id(job_id)
     if not access.allows(Scope.RERUN, queue_of(known)):
         refuse(access, Scope.RERUN, [queue_of(known)])
     projection = await connections.projection()
     if (job := await projection.job(known)) is None:
         raise Problem(404, f"There is no job {job_id}. It may have been deleted after its retention time.")
+    if if_version not in (None, job.version):
+        raise JobChanged(job_id)
     return await checked_copy(job, projection, connections.codec, actor=access.actor, generation=generation)
 
 

@@ -3,6 +3,9 @@
 The browser sends a request for each 500 jobs, with the progress so far. So the monitor keeps no state, and
 the action stops when the user closes the page. The form has a snapshot of the jobs that the confirmation page
 counted, so no others are touched.
+
+A response may get lost, and a reload repeats the first request. So the totals come from the audit, which has
+the effect of every request.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from itertools import starmap
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +21,7 @@ from msgspec import structs
 from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
-from tidelog.client.errors import InvalidCommand, ProjectionBehind
+from tidelog.client.errors import InvalidCommand, JobChanged, ProjectionBehind
 from tidelog.client.lists.bulk_actions import (
     ACTIONS,
     CANCEL,
@@ -32,8 +35,10 @@ from tidelog.client.lists.bulk_actions import (
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
+from tidelog.inspection.lag import wait_until_fresh
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
+from tidelog.monitor.pages.actions import read_version
 from tidelog.monitor.pages.job_list import (
     FILTERS,
     TABS,
@@ -53,7 +58,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
-from tidelog_projections.read import jobs
+from tidelog_projections.read import audit, jobs
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobSummary, JobTab
 
 if TYPE_CHECKING:
@@ -68,7 +73,6 @@ _MAX_JOBS: Final = 500
 """The most jobs for one request."""
 _MAX_EXAMPLES: Final = 5
 _NUMBER: Final = re.compile(r"[0-9]{1,17}")
-_VERSION: Final = re.compile(r"-1|\d{1,18}")
 _FORM_FIELDS: Final = ("queue", "wire_name", "tag")
 """The form above a list sends these filters even if the user has left them blank."""
 _VERBS: Final = {"cancel": "Cancel", "requeue": "Requeue", "rerun": "Rerun", "purge": "Delete"}
@@ -83,6 +87,9 @@ class BulkProgress:
         total: how many jobs there were at the beginning.
         snapshot: which jobs these were.
         done, changed, refused, newer, spared: how many there were so far, as in a `BulkResult`.
+        recovered: how many more jobs the audit shows as done, by requests whose result was lost.
+        asked_to_stop: how many of all done jobs a cancel has only asked to stop.
+        copied_before: how many of the refused jobs of a rerun had their copy already.
         after: where to continue. Empty at the beginning.
         bulk_id: the ids of all commands begin with it.
         generation: the generation of the copies that a rerun creates.
@@ -95,6 +102,9 @@ class BulkProgress:
     refused: int = 0
     newer: int = 0
     spared: int = 0
+    recovered: int = 0
+    asked_to_stop: int = 0
+    copied_before: int = 0
     after: str = ""
     bulk_id: str = ""
     generation: int = 1
@@ -102,16 +112,16 @@ class BulkProgress:
     @classmethod
     def read(cls, form: Mapping[str, str]) -> BulkProgress:
         """The progress in a form. Raises `Problem`."""
-        counts = ("total", "done", "changed", "refused", "newer", "spared")
-        texts = {name: form.get(name, "") for name in counts}
+        texts = {each.name: form.get(each.name, "") for each in fields(cls) if each.type == "int"}
         texts["generation"] = form.get("generation") or "1"
-        if not form.get("snapshot") or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
+        has_ids = form.get("snapshot") and form.get("bulk_id")
+        if not has_ids or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
             raise Problem(422, "This form is damaged. Open the page again.")
         return cls(
             **{name: int(text or 0) for name, text in texts.items()},
             snapshot=form["snapshot"],
             after=form.get("after", ""),
-            bulk_id=form.get("bulk_id", ""),
+            bulk_id=form["bulk_id"],
         )
 
     def plus(self, result: BulkResult) -> BulkProgress:
@@ -123,8 +133,23 @@ class BulkProgress:
             refused=self.refused + result.refused,
             newer=self.newer + result.newer,
             spared=self.spared + result.spared,
+            copied_before=self.copied_before + result.done_before,
             after=result.after or "",
         )
+
+    def from_start(self) -> BulkProgress:
+        """The progress for a request that begins the list, and so meets all jobs again."""
+        return BulkProgress(self.total, self.snapshot, bulk_id=self.bulk_id, generation=self.generation)
+
+    @property
+    def all_done(self) -> int:
+        """How many jobs all requests have changed."""
+        return self.done + self.recovered
+
+    @property
+    def changed_by_others(self) -> int:
+        """`changed`, without the jobs that the action itself changed in a request whose result was lost."""
+        return max(self.changed - self.recovered, 0)
 
 
 def _filters(page: Page, bulk: BulkAction) -> JobFilter:
@@ -175,8 +200,6 @@ async def _confirmation(page: Page, bulk: BulkAction) -> Variables:
         "warnings": bulk_warnings(projection, bulk.name, filters),
         "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
         "is_confirmed": False,
-        "is_running": False,
-        "error": None,
     }
 
 
@@ -198,16 +221,27 @@ async def _examples(projection: Projection, bulk: BulkAction, filters: JobFilter
     return [job for job in latest.jobs if job.job_id not in spared]
 
 
+def _outcome(bulk: BulkAction, done: int, asked_to_stop: int, *, of: int | None = None) -> str:
+    """`3 jobs requeued`, or with `of`, `3 of 9 jobs requeued`. Those asked to stop are named apart."""
+    number = done - asked_to_stop
+    subject = plural(number, "job") if of is None else f"{number:,} of {plural(of, 'job')}"
+    asked = f", and {asked_to_stop:,} asked to stop" if asked_to_stop else ""
+    return f"{subject} {_PAST[bulk.name]}{asked}"
+
+
 async def _continue(page: Page, bulk: BulkAction) -> Response:
     """Apply an action to the next jobs, unless the user has stopped it, and show its progress."""
     filters = _filters(page, bulk)
     progress = BulkProgress.read(page.visit.form)
+    may_be_repeated = not progress.after or "continue" in page.visit.form
     error = None
     # After a stop, the box is still ticked when the user presses Continue.
     is_running = "stop" not in page.visit.form or "continue" in page.visit.form
     if is_running:
-        client = await page.connections.client()
+        if not progress.after:
+            progress = progress.from_start()
         try:
+            client = await page.connections.client()
             result = await _act_on_next(client, bulk, filters, progress, page.visit.access.actor)
         except InvalidCommand:
             raise
@@ -219,16 +253,43 @@ async def _continue(page: Page, bulk: BulkAction) -> Response:
         else:
             is_running = result.after is not None
             progress = progress.plus(result)
+    is_counted = True
+    if bulk.command is not None and (may_be_repeated or not is_running):  # counting each time would be slow
+        audited = await _audited(page, bulk.command, progress)
+        is_counted = audited is not None
+        progress = audited or progress
+    seen = progress.all_done + progress.changed_by_others + progress.refused
+    total = progress.total if seen < progress.total else None
     variables = {
         "verb": _VERBS[bulk.name],
+        "past": _PAST[bulk.name],
         "filters": await _in_words(page),
         "progress": progress,
+        "fields": asdict(progress),
+        "seen": seen,
+        "outcome": _outcome(bulk, progress.all_done, progress.asked_to_stop, of=total),
         "spared": progress.spared and spared_note(bulk.name, progress.spared),
         "is_confirmed": True,
+        "is_counted": is_counted,
         "is_running": is_running,
         "error": error,
     }
     return page.response("bulk.html", variables)
+
+
+async def _audited(page: Page, command: type[Command], progress: BulkProgress) -> BulkProgress | None:
+    """The progress with the totals of the audit. None if Postgres is behind, or does not answer."""
+    connections = page.connections
+    try:
+        projection, topic = await connections.projection(), connections.settings.topics.transitions
+        if await wait_until_fresh(await connections.log(), topic, projection, None):
+            return None
+        effect = await projection.read(audit.bulk_effect, progress.bulk_id, command.TYPE)
+    except TidelogError:
+        return None
+    return replace(
+        progress, recovered=max(effect.jobs - progress.done, 0), asked_to_stop=effect.asked_to_stop
+    )
 
 
 async def _act_on_next(
@@ -320,34 +381,38 @@ async def run_for_ticked(page: Page) -> Response:
     if bulk is None:
         raise Problem(404, "There is no such action.")
     commands: dict[JobId, Command] = {}
-    impossible = 0
+    uncopied = Counter[Result]()
     for ticked in page.visit.form.getlist("job"):
-        version, _, job_id = ticked.partition(" ")
-        if not _VERSION.fullmatch(version):
-            raise Problem(422, "This form is damaged. Open the page again.")
+        seen, _, job_id = ticked.partition(" ")
+        version = read_version(seen)
         if bulk.command is not None:
-            fields: dict[str, Json] = {"job_id": job_id, "if_version": int(version)}
-            commands[JobId(job_id)] = prepare(page.visit.access, bulk.command, fields)
+            guarded: dict[str, Json] = {"job_id": job_id, "if_version": version}
+            commands[JobId(job_id)] = prepare(page.visit.access, bulk.command, guarded)
             continue
         try:
-            commands[JobId(job_id)] = await prepare_rerun(page.connections, page.visit.access, job_id)
+            commands[JobId(job_id)] = await prepare_rerun(
+                page.connections, page.visit.access, job_id, if_version=version
+            )
+        except JobChanged:
+            uncopied[Result.CHANGED] += 1
         except InvalidCommand:
-            impossible += 1
+            uncopied[Result.INVALID] += 1
     if bulk is PURGE:
         await _keep_keys(page, commands)
     spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
-    results = Counter(await _send_in_order(page, bulk, commands))
+    sent = await _send_in_order(page, bulk, commands)
+    results = Counter(sent) + uncopied
     done = sum(results[result] for result in bulk.done)
-    notice = f"{plural(done, 'job')} {_PAST[kind]}."
+    notice = f"{_outcome(bulk, done, results[Result.CANCELLATION_REQUESTED])}."
     if results[Result.CHANGED]:
         them = "it" if results[Result.CHANGED] == 1 else "them"
         notice += f" {results[Result.CHANGED]} had changed, so nothing happened to {them}."
-    if unsent := len(commands) - results.total():
+    if unsent := len(commands) - len(sent):
         notice += f" The cancel left out {plural(unsent, 'job')} that a changed job waits for."
     if results[Result.DUPLICATE]:
         notice += f" {results[Result.DUPLICATE]} had a copy already."
-    if refused := impossible + results.total() - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
+    if refused := results.total() - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
         notice += f" {refused} could not be {_PAST[kind]} in their state."
     if spared:
         notice += f" {spared_note(kind, len(spared))}"

@@ -15,6 +15,8 @@ from tidelog.explain.repairs import Repairs
 from tidelog.explain.why.ending import expiry_hint
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.operations import prepare_rerun, submit
+from tidelog.monitor.pages.actions import read_version, refusal
+from tidelog.monitor.pages.signals import signal_type
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.drawing import attempts
 from tidelog.monitor.rendering.page import Page, Variables, action, page
@@ -112,6 +114,7 @@ async def job(page: Page) -> Variables:
         "stored": record,
         "takes_payload": page.connections.codec.key is not None
         or Envelope.of_payload(record.payload) is None,
+        "signal_type": partial(signal_type, page, record.wire_name),
         "reference_of": Reference.parse,
         "envelope_of": Envelope.parse,
         "erased": erased,
@@ -180,14 +183,15 @@ async def _related(
 @action("/jobs/{queue}/{key}/rerun", scope=Scope.RERUN)
 async def rerun(page: Page) -> Response:
     """Enqueue a copy of the job, and redirect to the copy."""
-    job_id = _job_id(page)
+    job_id, seen = _job_id(page), page.visit.form.get("if_version")
+    version = None if seen is None else read_version(seen)
     try:
-        copy = await prepare_rerun(page.connections, page.visit.access, job_id)
+        copy = await prepare_rerun(page.connections, page.visit.access, job_id, if_version=version)
         reply = await submit(page.connections, copy)
     except Duplicate as error:
         return page.back(f"This job has a copy already. To run it once more, rerun that: {error.job_id}")
     except CommandRefused as error:
-        return page.back(str(error))
+        return page.back(refusal(error))
     response = RedirectResponse(page.url(f"/jobs/{copy.job_id}"), 303)
     page.set_notice(response, f"This is the copy of {job_id}.", (reply.partition, reply.sequence))
     return response

@@ -103,4 +103,4 @@ async def cancel(page: Page) -> Response:
     """Cancel all jobs that have not ended."""
     client = await page.connections.client()
     done = await client.cancel_workflow(_workflow_id(page), actor=page.visit.access.actor)
-    return page.back(f"{plural(len(done), 'job')} cancelled.")
+    return page.back(f"{plural(len(done), 'job')} cancelled, or asked to stop if running.")

@@ -171,31 +171,38 @@ document.addEventListener("click", event => {
   if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
 });
 
-// A form with `data-confirm` asks before it is sent.
+// A form with `data-confirm` asks first. The answer sends the form as it was then, whatever live updates do meanwhile.
 document.addEventListener("submit", event => {
-  const asking = [event.submitter, event.target].find(element => element?.dataset.confirm);
-  if (!asking) return;
+  const {target: form, submitter} = event;
+  const question = submitter?.dataset.confirm ?? form.dataset.confirm;
+  if (!question) return;
   event.preventDefault();
   event.stopPropagation();
-  const dialog = document.createElement("dialog");
-  const text = document.createElement("p");
-  text.textContent = asking.dataset.confirm;
-  const choice = document.createElement("form");
-  choice.method = "dialog";
-  for (const [value, label] of [["", "No"], ["yes", event.submitter?.textContent ?? "Yes"]]) {
-    const button = document.createElement("button");
-    button.value = value;
-    button.textContent = label;
-    if (value) button.className = "main";
-    choice.append(button);
-  }
-  dialog.append(text, choice);
-  dialog.addEventListener("close", () => {
-    dialog.remove();
-    if (!dialog.returnValue) return;
-    delete asking.dataset.confirm;
-    event.target.requestSubmit(event.submitter);
-  });
+  const fields = new FormData(form, submitter);
+  const label = (submitter ?? form.querySelector("button")).textContent;
+  const copy = create("form", {method: "post", action: submitter?.getAttribute("formaction") ?? form.getAttribute("action")},
+    ...[...fields].map(([name, value]) => create("input", {type: "hidden", name, value})),
+    create("button", {formMethod: "dialog", textContent: "No, go back"}),
+    create("button", {className: "main", textContent: `Yes, ${label[0].toLowerCase()}${label.slice(1)}`}),
+  );
+  const count = fields.getAll("job").length;
+  const text = form.id === "ticked" ? question.replace("the ticked jobs", `${count} ticked ${count === 1 ? "job" : "jobs"}`) : question;
+  const dialog = create("dialog", {}, create("p", {textContent: text}), copy);
+  dialog.addEventListener("close", () => dialog.remove());
   document.body.append(dialog);
   dialog.showModal();
 }, true);
+
+// The history of a browser must not bring back a question that was answered.
+addEventListener("pagehide", () => document.querySelector("dialog")?.remove());
+
+function create(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children);
+  return element;
+}
+
+// A bulk action whose request got no usable response offers to continue.
+document.addEventListener("htmx:finally:request", event => {
+  if (event.target.id === "next-jobs" && event.target.isConnected) event.target.closest("#progress").className = "is-done is-cut";
+});
