@@ -34,7 +34,7 @@ _BATCH = 1_000
 _TURNS = 9
 
 
-class _Rules:
+class Rules:
     """A partition in memory. Counts its commands, and the time that they took."""
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ def run_jobs(jobs: int, *, batch: int) -> tuple[float, float]:
         MeasureFailed: not all jobs were granted.
     """
     tune_collector()  # as engines do
-    rules = _Rules()
+    rules = Rules()
     rules.decide(
         [
             Enqueue(reply_to=_CLIENT, wire_name="noop", job_id=JobId(f"{QUEUE}/{number}"))
@@ -112,7 +112,7 @@ def compare_claims(jobs: int) -> float:
         How many times as long a claim takes. Each is for one job, which ends before the next claim.
     """
     tune_collector()
-    plain, limited = _Rules(), _Rules()
+    plain, limited = Rules(), Rules()
     keys = max(jobs // 10, 2)
     running = range(0, keys, 2)
     limited.decide(
@@ -141,11 +141,11 @@ def compare_claims(jobs: int) -> float:
         ]
     )
     return median(
-        _claim_seconds(limited, jobs // 100) / _claim_seconds(plain, jobs // 100) for _ in range(_TURNS)
+        claim_seconds(limited, jobs // 100) / claim_seconds(plain, jobs // 100) for _ in range(_TURNS)
     )
 
 
-def _claim_seconds(rules: _Rules, claims: int) -> float:
+def claim_seconds(rules: Rules, claims: int) -> float:
     """Claim and report one job after another. Returns the seconds that the claims took."""
     seconds = 0.0
     for _ in range(claims):

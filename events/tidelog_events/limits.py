@@ -33,6 +33,16 @@ class Rate(msgspec.Struct, frozen=True, gc=False):
     burst: Annotated[int, whole_number(1, bounds.MAX_RATE)]
 
 
+def estimate_tokens(limit: int | None, window_seconds: float | None, burst: int | None) -> int | None:
+    """The starts that a rate limit sustains in a minute, at most its burst. None without a limit.
+
+    It stands in for the token bucket, which only the engine has.
+    """
+    if limit is None or window_seconds is None or burst is None:
+        return None
+    return min(burst, max(int(limit * 60 / window_seconds), 1))
+
+
 LimitValue: TypeAlias = int | Rate | bool | None
 
 

@@ -17,13 +17,15 @@ from tests.providers.waiting import until
 from tests.roles.engine.faults import Fault, FaultyLog, once
 from tests.roles.engine.house import House
 
-from tidelog.core.state.limits import estimate_tokens
 from tidelog.log.port import Log
 from tidelog.metrics.definitions import COMMANDS_BEHIND, ENGINE_BEHIND
 from tidelog.metrics.serving import counting_unread, latest, reading
 from tidelog.roles.engine.metrics import EngineMetrics
+from tidelog_events.limits import estimate_tokens
 from tidelog_events.wire import WireObject
 from tidelog_projections.tables.statistics import OTHER
+
+KEYS = "paused", "limited", "rated"
 
 
 def samples() -> Iterator[tuple[str, dict[str, str], float]]:
@@ -92,6 +94,33 @@ async def test_demand_respects_limits_and_pauses(house: House) -> None:
         assert value("queue_demand_jobs", queue="mail") == 1
         assert value("queue_due_jobs", queue="mail") == 3
     assert value("queue_due_jobs", queue="mail") is None  # another engine reports it from now on
+
+
+async def test_jobs_that_the_controls_of_their_key_hold_are_no_backlog(house: House) -> None:
+    async def control(kind: str, key: str, **fields) -> None:
+        await house.ask(
+            {"type": kind, "queue": "mail", "concurrency_key": key, "command_id": kind + key, **fields}
+        )
+
+    def load() -> list[float | None]:
+        return [
+            value(f"queue_{name}", queue="mail") for name in ("due_jobs", "oldest_due_seconds", "demand_jobs")
+        ]
+
+    async with measured(house):
+        await control("pause_key", "paused")
+        await control("set_key", "limited", limit=1)
+        await control("set_key", "rated", rate={"limit": 1, "window_seconds": 86_400, "burst": 1})
+        await house.send(*(enqueue(f"mail/{key}{n}", concurrency_key=key) for n in "12" for key in KEYS))
+        await house.ask(claim("mail", "w", max_jobs=9, lease_seconds=3_600, command_id="claim"))
+        house.clock.advance(600)
+        await until(lambda: load() == [0, 0, 2])
+        assert not any(key in labels.values() for _, labels, _ in samples() for key in KEYS)
+        await house.ask(report("w", success("mail/limited1", 1), command_id="done"))
+        await control("resume_key", "paused")
+        await until(lambda: load() == [3, 0, 4])  # their wait for a worker has only just begun
+        house.clock.advance(400)
+        await until(lambda: load() == [3, 400, 4])
 
 
 async def test_a_count_that_was_held_up_is_not_kept_for_longer(house: House, monkeypatch) -> None:

@@ -179,6 +179,19 @@ async def test_a_cancellation_that_came_too_late_undoes_nothing(outcome, project
     assert not (await projection.job(JOB)).cancel_requested
 
 
+async def test_the_controls_of_keys_are_repeated(projection, tables):
+    lost, mirror = sagas()
+    lost.do("pause_key", queue="*", partition=0, concurrency_key="a/b")
+    lost.do(
+        "set_key", queue="mail", concurrency_key="a/b", rate={"limit": 1, "window_seconds": 2, "burst": 3}
+    )
+    lost.do("pause_key", queue="mail", concurrency_key="c")
+    lost.do("resume_key", queue="mail", concurrency_key="c")
+    assert await repeat(await restore(projection, lost, mirror), mirror, projection) == {}
+    found = "SELECT queue, concurrency_key, paused_at NOTNULL, rate_burst FROM key_controls ORDER BY 1"
+    assert await tables.tuples(found) == [("*", "a/b", True, None), ("mail", "a/b", False, 3)]
+
+
 async def test_a_call_that_had_succeeded_is_listed(projection, tables):
     lost, mirror = sagas()
     child = {"job_id": "kids/pay", "wire_name": "work"}

@@ -122,6 +122,38 @@ async def test_a_rebuild_keeps_grants_views_of_users_and_used_links(
 
 
 @pytest.mark.parametrize("has_events", [True, False])
+async def test_a_rebuild_keeps_the_controls_of_keys(
+    projection: Projection, tables: Tables, has_events
+) -> None:
+    story = Story()
+    log = await log_of(story)
+    for key in ("kept", "gone"):
+        story.do("set_key", queue="default", concurrency_key=key, limit=3, actor="ann")
+        story.do("pause_key", queue="default", concurrency_key=key, duration_seconds=60)
+    story.do("pause_key", queue="*", partition=PARTITION, concurrency_key="kept")
+    await projection.apply(batch_of(story.events))
+    story.do(
+        "set_key",
+        queue="default",
+        concurrency_key="kept",
+        rate={"limit": 1, "window_seconds": 0.5, "burst": 2},
+    )
+    story.do("set_key", queue="default", concurrency_key="gone", limit=None)
+    story.do("resume_key", queue="default", concurrency_key="gone")
+    await projection.apply(batch_of(story.events))
+    query = "SELECT queue, concurrency_limit, rate_window, * FROM key_controls ORDER BY 1"
+    rows = await tables.tuples(query)
+    assert [row[:3] for row in rows] == [("*", None, None), ("default", 3, 0.5)]
+    await tables.rows("DELETE FROM key_controls")
+    if has_events:
+        write(log, story)
+    log.store.append(story.changelog(TOPICS))
+    await rebuild(log, TOPICS, projection, clock=at_start)
+    assert await tables.tuples(query) == rows
+    assert await tables.tuples("SELECT queue FROM queues") == [("default",)]
+
+
+@pytest.mark.parametrize("has_events", [True, False])
 async def test_a_rebuild_keeps_declared_limits_and_overrides(projection: Projection, has_events) -> None:
     story = Story()
     log = await log_of(story)

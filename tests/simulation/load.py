@@ -16,7 +16,7 @@ from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
-from tidelog import Debounce, NewJob, Retry, Schedule, Signal
+from tidelog import Debounce, InvalidCommand, NewJob, Retry, Schedule, Signal
 from tidelog.client.building.checking import check_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
@@ -652,6 +652,28 @@ async def tenants(actor):
     await actor.enqueue(*(actor.mixed(concurrency_key=key) for key in rng.choices("aab", k=4)))
 
 
+async def steered_tenants(actor):
+    """Single keys get pauses, limits, rates and weights, while their jobs and the children of these run."""
+    client, rng = actor.client, actor.rng
+    await insist(client.set_fairness, actor.queue, rng.random() < 0.5)
+    await insist(client.set_key, actor.queue, "a", limit=1)
+    calls = actor.calls(actor.key(Kind.STEERED), is_steered=False)
+    tree = actor.job(Kind.ASYNC, "work", seconds=0, calls=calls, concurrency_key="a")
+    await actor.enqueue(tree, *(actor.mixed(concurrency_key=key) for key in rng.choices("aab", k=4)))
+    for _ in range(4):
+        key, where = rng.choice("aab"), rng.choice([actor.queue, "*"])
+        calls = [
+            partial(client.pause_key, where, key, duration=rng.choice([None, 2])),
+            partial(client.resume_key, where, key),
+            partial(client.set_key, actor.queue, key, limit=rng.choice([None, 1, 2])),
+            partial(client.set_key, actor.queue, key, rate=rng.choice([None, "1/s", "2/s burst 1"])),
+            partial(client.set_key, actor.queue, key, weight=rng.choice([None, 3])),
+        ]
+        with suppress(InvalidCommand):  # a weight without fair turns
+            await insist(rng.choice(calls))
+        await asyncio.sleep(rng.uniform(0, 1))
+
+
 async def change_queue(actor):
     client, choose = actor.client, actor.rng.choice
     calls = [
@@ -718,6 +740,7 @@ ACTIONS = {
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
         *(short_backlogs, chain, plain_enqueues, debounced_jobs, continuing_line, declare_limits),
+        steered_tenants,
         *RARE_ACTIONS,
     )
 }
@@ -732,6 +755,8 @@ async def tidy_up(actor):
     for fold in actor.ledger.folds:
         calls += [partial(client.remove_schedule, key) for key in fold.checker.schedules.schedules]
         calls += [partial(client.resume_queue, q) for q, until in fold.checker.paused.items() if not until]
+        pauses = fold.checker.own.pauses
+        calls += [partial(client.resume_key, q, key) for (_, q, key), until in pauses.items() if not until]
     for job in actor.ledger.jobs:
         if (call := _help_for(client, job, actor.ledger)) is not None:
             calls.append(call)

@@ -20,6 +20,7 @@ from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
 from tidelog_projections.read.calls import CallTree, call_tree
 from tidelog_projections.read.job_traits import Trait, having
+from tidelog_projections.read.keys import KeyLoad, key_loads
 from tidelog_projections.read.order import OrderLine, order_line
 from tidelog_projections.read.program import JobOperation, program
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
@@ -98,7 +99,7 @@ class JobDiagnostics:
         worker: the worker that runs it.
         queue: None if Postgres does not have the queue.
         leased: how many jobs of the queue are running.
-        leased_with_key: how many running jobs of the queue have the same `concurrency_key`.
+        key: its concurrency key, unless it has none or has ended.
         holders: the running jobs whose leases expire first, at most `MAX_HOLDERS`.
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
@@ -122,7 +123,7 @@ class JobDiagnostics:
     worker: WorkerRow | None = None
     queue: QueueRow | None = None
     leased: int = 0
-    leased_with_key: int = 0
+    key: KeyLoad | None = None
     holders: tuple[Holder, ...] = ()
     members: MembersLeft | None = None
     line: OrderLine | None = None
@@ -159,10 +160,6 @@ SELECT now(), (SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $
     (SELECT count FROM tidelog.queue_depths WHERE queue = $2 AND state = '{JobState.LEASED.value}'),
     {READABLE_STEPS}, {READABLE_NOTES}
 """
-_LEASED_WITH_KEY: Final = (
-    f"SELECT count(*) FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]}"
-    " AND queue = $1 AND concurrency_key = $2"
-)
 _REPLACED: Final = """
 SELECT job_id FROM (
     SELECT job_id, state, cancel_requested, terminal_at, caller FROM tidelog.jobs
@@ -235,6 +232,8 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         ahead = await connection.fetchval(_AHEAD, job.queue, order, job.enqueue_sequence)
         found = await hanging_handlers(connection, now)
         hanging = tuple(handler for handler in found if handler.queue == job.queue)
+    has_key = job.concurrency_key is not None and not job.state.is_terminal
+    keys = await key_loads(connection, [job.job_id]) if has_key else {}
     return JobDiagnostics(
         job=job,
         parents=tuple(await queries.parents(connection, job.job_id)),
@@ -248,9 +247,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         worker=None if owner is None else await workers.worker(connection, owner),
         queue=None if queue is None else QueueRow(**dict(queue)),
         leased=leased or 0,
-        leased_with_key=0
-        if job.concurrency_key is None
-        else await connection.fetchval(_LEASED_WITH_KEY, job.queue, job.concurrency_key),
+        key=keys.get(job.job_id),
         holders=tuple(Holder(**dict(row)) for row in await connection.fetch(_HOLDERS, job.queue)),
         members=None
         if job.batch is None or job.state is not JobState.AWAITING_PARENT

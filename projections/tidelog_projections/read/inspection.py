@@ -25,15 +25,9 @@ from tidelog_projections.read.diagnostics import HangingHandler, hanging_handler
 from tidelog_projections.read.failing_steps import StepFailureGroup, step_groups
 from tidelog_projections.read.following import hides_values, unwritten
 from tidelog_projections.read.jobs import MAX_COUNTED
+from tidelog_projections.read.keys import KeyLoad
 from tidelog_projections.read.order import StoppedKey, stopped_keys
-from tidelog_projections.read.queues import (
-    KeyLoad,
-    QueueLoad,
-    ignoring_keys,
-    listed,
-    loads_of,
-    oldest_key_loads,
-)
+from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of, oldest_key_loads
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.installation import acknowledged_until
 from tidelog_projections.tables.position import ProjectionPosition

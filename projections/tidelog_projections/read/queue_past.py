@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from tidelog_events.identity import NO_SEQUENCE, JobId, Sequence
+from tidelog_events.fields import read_fields
+from tidelog_events.identity import ALL_QUEUES, NO_SEQUENCE, JobId, Sequence
 from tidelog_events.instants import Instant, parse_instant
 from tidelog_events.jsontext import loads
+from tidelog_events.key_controls import KEY_TARGET, KeyControls
+from tidelog_events.limits import Rate
 from tidelog_events.record import JobRecord
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_projections.read import archive, queries
 from tidelog_projections.read.diagnostics import MAX_COUNTED, QUEUE_QUERY
+from tidelog_projections.read.keys import controls_of
 from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
@@ -41,12 +46,14 @@ class QueuePast:
         settings: its pause and limits. A pause that a worker asked for is missing, unless it still lasts.
         running: the jobs that ran. It may lack those whose attempt ended within the span, or long after it.
         keys: the concurrency keys of these and other jobs, unless they are purged.
+        controls: those of the job's key. They lack the same pauses as `settings`.
     """
 
     at: Instant
     settings: QueueRow
     running: Collection[JobId] = ()
     keys: Mapping[JobId, str | None] = field(default_factory=dict)
+    controls: Collection[KeyControls] = ()
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
@@ -69,7 +76,7 @@ _CHANGED_SINCE: Final = (
 )
 _LAST_BEFORE: Final = (
     "SELECT action, actor, detail FROM tidelog.audit WHERE target = $1 AND at <= $2 AND sequence < $3"
-    " AND action = ANY($4) ORDER BY at DESC, partition DESC, sequence DESC LIMIT 1"
+    " AND action = ANY($4) AND partition = $5 ORDER BY at DESC, partition DESC, sequence DESC LIMIT 1"
 )
 _MAX_STOPPED: Final = 2_000
 """For each state, how many of the jobs that no longer run are checked."""
@@ -137,7 +144,48 @@ async def queue_past(
         keys = {row[0]: row[1] for row in await connection.fetch(_KEYS, [*running, *keys_of])}
         row = await connection.fetchrow(QUEUE_QUERY, job.queue)
         queue = QueueRow(queue=job.queue, partition=job.partition) if row is None else QueueRow(**dict(row))
-        return QueuePast(at, await settings_before(connection, queue, sequence, at), running, keys)
+        settings = await settings_before(connection, queue, sequence, at)
+        if (key := job.concurrency_key) is None:
+            return QueuePast(at, settings, running, keys)
+        present = {
+            each.queue: each for each in (await controls_of(connection, [(job.queue, key)]))[job.queue, key]
+        }
+        controls = []
+        for name in (job.queue, ALL_QUEUES):
+            now = present.get(name) or KeyControls(queue=name, concurrency_key=key, partition=job.partition)
+            controls.append(await controls_before(connection, now, sequence, at))
+        return QueuePast(at, settings, running, keys, controls)
+
+
+async def controls_before(
+    connection: Connection, now: KeyControls, sequence: Sequence, at: Instant
+) -> KeyControls:
+    """The pause, limit, rate and weight of a key before an event. It starts from the present, `now`."""
+    before, target = copy(now), f"{KEY_TARGET}{now.queue}/{now.concurrency_key}"
+    if now.set_at is None or now.set_at >= at:
+        detail = _detail(
+            await connection.fetchrow(_LAST_BEFORE, target, at, sequence, ["set_key"], now.partition)
+        )
+        before.limit, before.weight = detail.get("limit"), detail.get("weight", 1)
+        before.rate = detail.get("rate") and read_fields(Rate, detail["rate"])
+    if now.paused_at is None or now.paused_at >= at:
+        pause = await _pause_before(connection, "key", target, now.partition, sequence, at)
+        before.paused_at, before.paused_by = (None, None) if pause is None else (at, pause["actor"])
+    return before
+
+
+async def _pause_before(
+    connection: Connection, kind: str, target: str, partition: int, sequence: Sequence, at: Instant
+) -> Any:
+    """The entry of the audit by which a queue or a key was paused before an event. None if it was not."""
+    last = await connection.fetchrow(
+        _LAST_BEFORE, target, at, sequence, [f"pause_{kind}", f"resume_{kind}"], partition
+    )
+    until = _detail(last).get("until")
+    is_paused = (
+        last is not None and last["action"] == f"pause_{kind}" and (not until or parse_instant(until) > at)
+    )
+    return last if is_paused else None
 
 
 async def settings_before(
@@ -155,16 +203,13 @@ async def settings_before(
     unset = QueueRow(queue=queue.queue, partition=queue.partition)
     for (action,) in await connection.fetch(_CHANGED_SINCE, queue.queue, at, sequence):
         if columns := SETTING_COLUMNS.get(action):
-            detail = _detail(await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action]))
+            detail = _detail(
+                await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action], queue.partition)
+            )
             changes |= {column: detail.get(name, getattr(unset, column)) for column, name in columns.items()}
     if not is_paused:
-        last = await connection.fetchrow(
-            _LAST_BEFORE, queue.queue, at, sequence, ["pause_queue", "resume_queue"]
-        )
-        until = _detail(last).get("until")
-        changes |= {"paused": False, "paused_by": None}
-        if last is not None and last["action"] == "pause_queue" and (not until or parse_instant(until) > at):
-            changes |= {"paused": True, "paused_by": last["actor"]}
+        pause = await _pause_before(connection, "queue", queue.queue, queue.partition, sequence, at)
+        changes |= {"paused": pause is not None, "paused_by": pause and pause["actor"]}
     return replace(queue, **changes)
 
 

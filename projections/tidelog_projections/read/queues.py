@@ -9,11 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.identity import JobId, QueueName, queue_of
+from tidelog_events.identity import QueueName, queue_of
 from tidelog_events.instants import SECOND, Instant
+from tidelog_events.limits import estimate_tokens
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_postgres.statements import names, storable
 from tidelog_projections.read.jobs import JobCount
+from tidelog_projections.read.keys import NOT_HELD, KeyLoad, held_keys, key_loads
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.rows import QUEUE_COLUMNS
 
@@ -37,8 +39,8 @@ class QueueLoad:
 
     Attributes:
         depths: how many jobs are in each state.
-        due: how many jobs could run now. It includes paused jobs.
-        oldest_due: since when the oldest of them that is not paused is due.
+        due: how many jobs could run now. It includes paused jobs, and those of paused keys.
+        oldest_due: since when the oldest of them is due, without paused jobs and those of `held_keys`.
         enqueued, ended: how many jobs were enqueued and have ended in the last five minutes.
     """
 
@@ -57,20 +59,22 @@ class QueueLoad:
         """Whether jobs that are due now will still wait then, if as many end as in the last five minutes."""
         is_served = self.ended or self.depths[JobState.LEASED]  # otherwise, those that are due may be paused
         ended = self.ended * (later - now) / (RECENT_MINUTES * 60 * SECOND)
-        return bool(is_served) and self.due.number > ended
+        return bool(is_served) and self.oldest_due is not None and self.due.number > ended
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
 _LATE: Final = 60 * SECOND
 _SCHEDULED: Final = f"j.queue = q.queue AND j.state_ordinal = {STATE_ORDINALS[JobState.SCHEDULED]}"
+_QUEUES: Final = f"unnest($2::text[]) AS q (queue) CROSS JOIN LATERAL {held_keys('q.queue')}"
 _OLDEST_DUE: Final = (
-    f"FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 AND NOT j.paused ORDER BY j.at LIMIT 1"
+    f"FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 AND NOT j.paused AND {NOT_HELD}"
+    " ORDER BY j.at LIMIT 1"
 )
 # Usually few jobs are due, or few later. Then the number that are due is exact.
 _DUE_JOBS: Final = f"""
 SELECT q.queue, (SELECT j.at {_OLDEST_DUE}) AS oldest, due.count AS due, later.count AS later
-FROM unnest($2::text[]) AS q (queue)
+FROM {_QUEUES}
 CROSS JOIN LATERAL (
     SELECT count(*) FROM (
         SELECT j.at FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 ORDER BY j.at LIMIT {MAX_COUNTED}
@@ -212,22 +216,22 @@ async def exist(connection: Connection) -> bool:
 _QUEUE: Final = "FROM tidelog.jobs j WHERE j.queue = $1 AND j.state_ordinal ="
 _DUE: Final = (
     "SELECT j.job_id, j.concurrency_key, j.paused"
-    f" {_QUEUE} {STATE_ORDINALS[JobState.SCHEDULED]} AND j.at <= $2"
+    f" {_QUEUE} {STATE_ORDINALS[JobState.SCHEDULED]} AND j.at <= $2 AND {NOT_HELD}"
 )
-_SAMPLE: Final = (
-    f"({_DUE} ORDER BY j.at LIMIT {MAX_COUNTED}) UNION ({_DUE} ORDER BY j.at DESC LIMIT {MAX_COUNTED})"
+_DUE_BY_KEY: Final = f"""
+WITH due AS (
+    SELECT concurrency_key, count(*) FROM {held_keys("$1")}, LATERAL (
+        ({_DUE} ORDER BY j.at LIMIT {MAX_COUNTED}) UNION ({_DUE} ORDER BY j.at DESC LIMIT {MAX_COUNTED})
+    ) AS sample WHERE NOT paused GROUP BY 1
+), running AS (
+    SELECT j.concurrency_key, count(*) {_QUEUE} {STATE_ORDINALS[JobState.LEASED]} GROUP BY 1
 )
-_STARTABLE: Final = f"""
-WITH due AS ({_SAMPLE}), running AS (
-    SELECT j.concurrency_key, count(*) {_QUEUE} {STATE_ORDINALS[JobState.LEASED]}
-    AND j.concurrency_key IS NOT NULL GROUP BY 1
-)
-SELECT coalesce(sum(
-    CASE WHEN concurrency_key IS NULL THEN due.count
-    ELSE greatest(least(due.count, $3::bigint - coalesce(running.count, 0), $4::bigint), 0) END
-), 0)::bigint
-FROM (SELECT concurrency_key, count(*) FROM due WHERE NOT paused GROUP BY 1) AS due
-LEFT JOIN running USING (concurrency_key)
+SELECT due.concurrency_key, due.count, coalesce(running.count, 0),
+    k.concurrency_limit, k.rate_limit, k.rate_window, k.rate_burst
+FROM due LEFT JOIN running USING (concurrency_key) LEFT JOIN LATERAL (
+    SELECT * FROM tidelog.key_controls
+    WHERE queue = $1 AND concurrency_key = due.concurrency_key COLLATE "C" LIMIT 1
+) AS k ON true
 """
 
 
@@ -238,51 +242,21 @@ async def startable(
     key_limit: int | None,
     key_tokens: int | None = None,
 ) -> int:
-    """How many due jobs of a queue could start now if each had a worker: within the limits for each key.
+    """How many due jobs of a queue could start now if each had a worker: within the limits of their keys.
 
-    Looks at the 5,000 jobs that have been due for longest, and at as many that fell due last. So many jobs
-    of one key do not hide those of others.
+    Looks at the 5,000 jobs that have been due for longest, and at as many that fell due last, besides those
+    of `held_keys`. So many jobs of one key do not hide those of others.
     """
-    found: int = await connection.fetchval(_STARTABLE, storable(queue), now, key_limit, key_tokens)
-    return found
+    total = 0
+    for key, due, running, own_limit, *own_rate in await connection.fetch(_DUE_BY_KEY, storable(queue), now):
+        limit, tokens = own_limit or key_limit, estimate_tokens(*own_rate) or key_tokens
+        total += (
+            due if key is None else min(due, due if limit is None else max(limit - running, 0), tokens or due)
+        )
+    return total
 
 
-_BUSIEST_KEYS: Final = f"""
-SELECT concurrency_key, count(*) FROM ({_SAMPLE}) AS due WHERE concurrency_key IS NOT NULL
-GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10
-"""
-
-
-async def busiest_keys(connection: Connection, queue: QueueName, now: Instant) -> dict[str, int]:
-    """The ten concurrency keys with most due jobs, and their numbers, among the jobs of `startable`."""
-    return {key: count for key, count in await connection.fetch(_BUSIEST_KEYS, storable(queue), now)}  # noqa: C416
-
-
-class KeyLoad(NamedTuple):
-    """A concurrency key, and how many jobs of its queue run with it."""
-
-    key: str
-    running: int
-
-
-_KEY_LOADS: Final = f"""
-WITH asked AS (
-    SELECT job_id, queue, concurrency_key FROM tidelog.jobs
-    WHERE job_id = ANY($1::text[]) AND concurrency_key IS NOT NULL
-), running AS (
-    SELECT queue, concurrency_key, count(*) FROM tidelog.jobs
-    WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]} AND queue = ANY(ARRAY(SELECT queue FROM asked))
-    GROUP BY 1, 2
-)
-SELECT job_id, concurrency_key, coalesce(count, 0) FROM asked LEFT JOIN running USING (queue, concurrency_key)
-"""
-_OLDEST_JOBS: Final = f"SELECT (SELECT j.job_id {_OLDEST_DUE}) FROM unnest($2::text[]) AS q (queue)"
-
-
-async def key_loads(connection: Connection, job_ids: Iterable[JobId]) -> dict[JobId, KeyLoad]:
-    """The load of each job's concurrency key. Jobs without a key are left out."""
-    rows = await connection.fetch(_KEY_LOADS, list(job_ids))
-    return {job_id: KeyLoad(key, running) for job_id, key, running in rows}
+_OLDEST_JOBS: Final = f"SELECT (SELECT j.job_id {_OLDEST_DUE}) FROM {_QUEUES}"
 
 
 async def oldest_key_loads(
@@ -306,7 +280,7 @@ SELECT queue FROM tidelog.queues WHERE NOT fair AND key_limit IS NULL AND key_ra
         SELECT queue FROM ({_RECENT_JOBS}) AS j WHERE concurrency_key IS NOT NULL AND member_of IS NULL AND (
             SELECT worker_id FROM tidelog.job_transitions t WHERE t.job_id = j.job_id AND ordinal = 0
         ) IS NULL
-    )
+    ) AND NOT EXISTS (SELECT FROM tidelog.key_controls k WHERE k.queue = queues.queue)
 ORDER BY queue
 """
 

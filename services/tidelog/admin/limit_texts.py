@@ -8,6 +8,7 @@ from tidelog_events.instants import SECOND
 from tidelog_events.limits import LimitName, LimitValue, Rate
 
 if TYPE_CHECKING:
+    from tidelog_events.key_controls import KeyControls
     from tidelog_projections.tables.fold import QueueRow
 
 _WINDOWS: Final = {"d": 86_400 * SECOND, "h": 3_600 * SECOND, "min": 60 * SECOND, "s": SECOND}
@@ -45,6 +46,18 @@ def limit_texts(queue: QueueRow) -> list[LimitText]:
         elif declared.value_of(name):
             texts.append(LimitText(name, value, value, None))
     return texts
+
+
+def own_limits(controls: KeyControls | None) -> list[str]:
+    """The limit, the rate and the weight that a concurrency key has of its own."""
+    if controls is None:
+        return []
+    values = {
+        "limit": controls.limit,
+        "rate": controls.rate,
+        "weight": controls.weight != 1 and controls.weight,
+    }
+    return [f"{name} {spelled(value)}" for name, value in values.items() if value]
 
 
 def spelled(value: LimitValue) -> str:

@@ -19,6 +19,7 @@ from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.wire import WireObject, encode, to_wire
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import JobDiagnostics
+from tidelog_projections.read.keys import KeyJobs
 from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables.statistics import Activity
@@ -84,6 +85,52 @@ class QueueView:
             due=queue.due.number,
             oldest_due=queue.oldest_due,
             depths=depths,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyPauseView:
+    """A pause of a concurrency key. `queue` is `*` if it applies to all queues."""
+
+    queue: str
+    paused_at: Time | None
+    paused_by: str | None
+    paused_until: Time | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyView:
+    """A concurrency key of a queue: its jobs that have not ended, and its own controls.
+
+    `due` are those of the `waiting` jobs that wait only for a worker, a limit or a pause. Where `limit` or
+    `rate` is null, that of the queue for each key applies.
+    """
+
+    key: str
+    waiting: int
+    due: int
+    running: int
+    oldest_due: Time | None
+    pauses: list[KeyPauseView]
+    limit: int | None
+    rate: dict[str, int | float] | None
+    weight: int
+    set_at: Time | None
+    set_by: str | None
+
+    @classmethod
+    def of(cls, jobs: KeyJobs) -> Self:
+        """The view of a key."""
+        load, own = jobs.load, jobs.load.own
+        return _view(
+            cls,
+            jobs,
+            key=load.key,
+            running=load.running,
+            pauses=[_view(KeyPauseView, each) for each in load.pauses],
+            rate=own and own.rate and to_wire(own.rate),
+            weight=1 if own is None else own.weight,
+            **{name: getattr(own, name, None) for name in ("limit", "set_at", "set_by")},
         )
 
 

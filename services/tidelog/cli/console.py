@@ -63,7 +63,7 @@ def print_json(value: object) -> None:
     sys.stdout.buffer.flush()
 
 
-def print_result(result: str, about: Mapping[str, str | int | None], *, as_json: bool) -> None:
+def print_result(result: str, about: Mapping[str, object], *, as_json: bool) -> None:
     """Print the result of a command, such as `Ok`; as JSON with its subject."""
     if as_json:
         print_json({"result": result, **about})

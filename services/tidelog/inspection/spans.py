@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from tidelog.inspection.lag import next_records, sequence_and_time
 from tidelog.log.scan import event_in, scan
 from tidelog.log.tail import bounds_of
+from tidelog_events.identity import ALL_QUEUES
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
@@ -106,9 +107,9 @@ async def read_span(
 
 
 def of_queue(queue: QueueName) -> Callable[[Record], bool]:
-    """Selects the records about a queue, its jobs and its schedules."""
-    name = queue.encode()
-    return lambda record: (record.key or b"").partition(b"/")[0] == name
+    """Selects the records about a queue, its jobs and its schedules, and the pauses of keys in all queues."""
+    names = queue.encode(), ALL_QUEUES.encode()
+    return lambda record: (record.key or b"").partition(b"/")[0] in names
 
 
 def was_running(event: JobEvent) -> bool:

@@ -115,6 +115,8 @@ def test_everything_continues_on_kafka(
     assert old.run("pause", "paused").exit_code == 0
     old.enqueue("work", "paused/waits")
     assert old.run("limit", "limited", "1").exit_code == 0
+    assert old.run("keys", "--all-queues", "--key", "acme", "--pause").exit_code == 0
+    assert old.run("keys", "work", "--key", "acme", "--limit", "2").exit_code == 0
     wait_until(lambda: lines(old, "began"))
     stop = Event()
     topics = Topics(old.variables["TIDELOG_PREFIX"])
@@ -146,6 +148,13 @@ def test_everything_continues_on_kafka(
     queues = {queue["queue"]: queue for queue in new.json("queues")["queues"]}
     assert queues["limited"]["concurrency_limit"] == 1
     assert new.job("paused/waits")["state"] == "Scheduled"
+    new.enqueue("work", "work/suspended", None, "--concurrency-key", "acme")
+    new.enqueue("work", "work/behind")
+    new.ended("work/behind")
+    [acme] = new.json("keys", "work")["keys"]
+    assert (acme["due"], acme["limit"], len(acme["pauses"])) == (1, 2, 1)
+    assert new.run("keys", "--all-queues", "--key", "acme", "--resume").exit_code == 0
+    assert new.ended("work/suspended")["state"] == "Succeeded"
     assert new.run("resume", "paused").exit_code == 0
     assert new.ended("paused/waits")["state"] == "Succeeded"
     wait_until(lambda: set(accepted) <= set(lines(new, "done")))

@@ -112,8 +112,15 @@ class Story:
             {"type": "set_fairness", "fair": pick([True, False])},
             {"type": "signal", "key": "go"},
         ]
+        key = {"concurrency_key": pick("ab"), **pick([{}, {"queue": "*", "partition": 0}])}
+        commands += [
+            {"type": "pause_key", **key, "actor": "kim", "duration_seconds": pick([None, 4])},
+            *[{"type": "resume_key", **key}] * 2,
+            {"type": "set_key", "concurrency_key": "a", "limit": pick([1, 2, None])},
+        ]
         if self.has_rates:
             commands += [{"type": "set_rate_limit", **rate}, {"type": "set_key_rate_limit", **rate}]
+            commands += [{"type": "set_key", "concurrency_key": "a", "rate": rate["limit"] and rate}]
         self.send({"queue": QUEUE, **pick(commands)})
 
     def change_job(self):
@@ -169,6 +176,7 @@ class Story:
             (waits, "members", None),
             (job.paused, "job_paused", "eve"),
             (settings.paused, "queue_paused", settings.paused_by),
+            (key and queue.keys.is_paused(key), "key_paused", "kim"),
             (key and queue.is_full(key), "key_limit", key),
             (queue.room == 0, "limit", str(settings.limit)),
             (bucket and not bucket.tokens(self.now), "key_rate", key),

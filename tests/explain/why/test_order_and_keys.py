@@ -10,6 +10,7 @@ from tidelog import Debounce
 from tidelog_events.causes import UNFINISHED_AT_DEADLINE, data_key_erased
 from tidelog_events.states import JobState
 from tidelog_projections.read import queues
+from tidelog_projections.read.keys import busiest_keys
 
 
 async def messages(session):
@@ -126,7 +127,8 @@ async def test_dropped_jobs_and_settings_for_keys_are_explained(session):
         "queue sms: jobs have a concurrency key, but it has no effect",
     ]
     now = (await client.get(waiting[-1])).due_time
-    assert [*(await session.projection.read(queues.busiest_keys, "sms", now)).items()] == [("b", 2), ("a", 1)]
+    busiest = await session.projection.read(busiest_keys, "sms", now, limit=10, is_sample=True)
+    assert [(each.load.key, each.due) for each in busiest.keys] == [("b", 2), ("a", 1)]
 
     await client.set_rate_limit("sms", 1, per=60, per_key=True)
     paused, limited, _ = (await client.why(waiting[0])).reasons

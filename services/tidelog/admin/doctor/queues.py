@@ -33,8 +33,9 @@ from tidelog_projections.read.inspection import (
     count_failures,
 )
 from tidelog_projections.read.jobs import JobCount
+from tidelog_projections.read.keys import KeyLoad
 from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
-from tidelog_projections.read.queues import KeyLoad, QueueLoad
+from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
 
@@ -122,7 +123,7 @@ def judge_queues(
         oldest = DueJob.in_queue(load, (keys or {}).get(queue), workers.get(load.settings.partition))
         if ReasonCode.NO_WORKER in holds(oldest):
             unserved.append(_without_worker(load, load.oldest_due, now))
-        elif load.is_late(now):
+        elif load.is_late(now) and not _waits_as_planned(oldest):
             slow += _slow(load, oldest, load.oldest_due, now, usual_of.get(queue, ()))
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
@@ -490,6 +491,17 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
             title=f"{load.due.of('job')} held up by pauses in {queue}",
         )
     ]
+
+
+def _waits_as_planned(job: DueJob) -> bool:
+    """Whether a job waits only for a limit or a rate that its key has of its own, which is no backlog."""
+    own, hold = job.own, holds(job)[0]
+    if own is None:
+        return False
+    if hold is ReasonCode.KEY_RATE_LIMITED:
+        return own.rate is not None
+    # Between two of its jobs, a key is below its limit for a moment.
+    return own.limit is not None and hold in (ReasonCode.KEY_LIMIT_REACHED, ReasonCode.SOON)
 
 
 def _slow(

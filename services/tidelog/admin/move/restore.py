@@ -50,7 +50,7 @@ from tidelog.topics.groups import RESTORED, SOURCE, followed_topics, follows_rec
 from tidelog.topics.requests import OperatorRequests, SourceReplay, request_record
 from tidelog_events.codec import arrays_of, encode_command, values_in
 from tidelog_events.commands import Command, Enqueue
-from tidelog_events.identity import JobId, partition_of
+from tidelog_events.identity import ALL_QUEUES, JobId, partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import NotACommand, parse_command, read_object
 from tidelog_projections.read import lost_jobs
@@ -421,5 +421,7 @@ def _read(value: bytes | None, written_at: Instant | None) -> tuple[str | None, 
         if isinstance(command, Command):
             if type(command) is Enqueue and command.expires_in is not None and written_at is not None:
                 value = encode_command(command.written_at(written_at))
-            return next(iter(command.routing_keys()), None), value or b""
+            return next(
+                (queue for queue in command.routing_keys() if queue != ALL_QUEUES), None
+            ), value or b""
     return None, value or b""

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.limits import Rate
 from tidelog_events.wire import Message
-
-_HORIZON_SECONDS: Final = 60
 
 
 class TokenBucket(Message):
@@ -82,13 +78,3 @@ def demand(running: int, startable: int, *, paused: bool, limit: int | None, tok
     if limit is not None:
         startable = min(startable, max(limit - running, 0))
     return running + (startable if tokens is None else min(startable, tokens))
-
-
-def estimate_tokens(limit: int | None, window_seconds: float | None, burst: int | None) -> int | None:
-    """The starts that a rate limit sustains in a minute, at most its burst. None without a limit.
-
-    It stands in for the token bucket, which only the engine has.
-    """
-    if limit is None or window_seconds is None or burst is None:
-        return None
-    return min(burst, max(int(limit * _HORIZON_SECONDS / window_seconds), 1))

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -19,8 +19,9 @@ from tidelog.core.state.limits import TokenBucket
 from tidelog.explain.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog.inspection.spans import was_running
 from tidelog_events import transitions as events
-from tidelog_events.identity import JobId
-from tidelog_events.instants import Instant, from_seconds
+from tidelog_events.identity import ALL_QUEUES, JobId
+from tidelog_events.instants import Instant
+from tidelog_events.limits import Rate
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.steps import WaitKind
@@ -48,6 +49,9 @@ class _Lease(NamedTuple):
     has_key: bool | None
 
 
+_Event: TypeAlias = events.JobEvent | events.QueueEvent | events.KeyEvent | _Lease
+
+
 class Span:
     """Collects what consecutive events of a partition say about a job and its queue, without other payloads.
 
@@ -65,7 +69,7 @@ class Span:
     def __init__(self, job: JobRecord, due: Instant | None = None) -> None:
         self.job = job
         self.due = due
-        self.events: list[events.JobEvent | events.QueueEvent | _Lease] = []
+        self.events: list[_Event] = []
         self.running: dict[JobId, bool] = {}
         self.unknown_keys: set[JobId] = set()
         self.predecessor: JobId | None = None
@@ -77,6 +81,13 @@ class Span:
 
     def add(self, event: events.Transition) -> None:
         """Add the next event."""
+        if isinstance(event, events.KeyEvent):
+            if event.concurrency_key == self.job.concurrency_key and event.queue in (
+                self.job.queue,
+                ALL_QUEUES,
+            ):
+                self.events.append(event)
+            return
         if not isinstance(event, events.JobEvent | events.QueueEvent) or event.queue != self.job.queue:
             return
         if isinstance(event, events.QueueEvent):
@@ -166,10 +177,17 @@ class _Books:
         self._is_paused = queue.paused or (isinstance(first, events.QueueResumed) and first.automatic)
         self._paused_by = queue.paused_by
         self._limit, self._key_limit = queue.concurrency_limit, queue.key_limit
-        self._rate = _empty_bucket(queue.rate_limit, queue.rate_window, queue.rate_burst, past.at)
-        self._key_rate = _empty_bucket(
-            queue.key_rate_limit, queue.key_rate_window, queue.key_rate_burst, past.at
-        )
+        self._rate = _empty_bucket(queue.limits.rate, past.at)
+        self._key_rate = _empty_bucket(queue.limits.key_rate, past.at)
+        self._key_pauses = {each.queue: each.paused_by for each in past.controls if each.paused}
+        """Who has paused the job's key, in its queue or in all."""
+        key_pauses = (each for each in span.events if isinstance(each, events.KeyPaused | events.KeyResumed))
+        first_of_key = next((each for each in key_pauses if each.queue == queue.queue), None)
+        if isinstance(first_of_key, events.KeyResumed) and first_of_key.automatic:
+            self._key_pauses.setdefault(queue.queue, None)
+        own = next((each for each in past.controls if each.queue == queue.queue), None)
+        self._own_limit = None if own is None else own.limit
+        self._own_rate = None if own is None else _empty_bucket(own.rate, past.at)
         self._running: dict[JobId, list[int]] = {}
         """For each other job that runs, the size of each part in `_held` when it began."""
         self._running_with_key: set[JobId] = set()
@@ -177,7 +195,7 @@ class _Books:
             if runs:
                 self._begin_lease(job_id, has_key=None)
 
-    def apply(self, event: events.JobEvent | events.QueueEvent | _Lease) -> None:
+    def apply(self, event: _Event) -> None:
         """Book the time until an event, and then apply it."""
         if isinstance(event, events.Requeued | events.Revived) and self._job is not None:
             self._book(TimeKind.ENDED, None, event.at)
@@ -186,6 +204,8 @@ class _Books:
             self._apply_to_job(event)
         elif isinstance(event, events.QueueEvent):
             self._apply_to_queue(event)
+        elif isinstance(event, events.KeyEvent):
+            self._apply_to_key(event)
         elif event.begins:
             self._begin_lease(event.job_id, has_key=event.has_key)
             self._take_tokens(event.at, has_key=event.job_id in self._running_with_key)
@@ -259,7 +279,7 @@ class _Books:
         if blocker is not None:
             return *blocker, None
         for kind, subject, bucket in (
-            (TimeKind.KEY_RATE, self._key, self._key_rate if self._key else None),
+            (TimeKind.KEY_RATE, self._key, self._own_rate or self._key_rate if self._key else None),
             (TimeKind.RATE, None, self._rate),
         ):
             if bucket is not None and not bucket.tokens(self._now):
@@ -271,7 +291,10 @@ class _Books:
             return TimeKind.JOB_PAUSED, self._job_paused_by
         if self._is_paused:
             return TimeKind.QUEUE_PAUSED, self._paused_by
-        if self._key_limit is not None and len(self._running_with_key) >= self._key_limit:
+        if self._key_pauses:
+            return TimeKind.KEY_PAUSED, next(iter(self._key_pauses.values()))
+        key_limit = self._own_limit or self._key_limit
+        if key_limit is not None and len(self._running_with_key) >= key_limit:
             return TimeKind.KEY_LIMIT, self._key
         if self._limit is not None and len(self._running) >= self._limit:
             return TimeKind.LIMIT, str(self._limit)
@@ -328,13 +351,28 @@ class _Books:
             case _:
                 raise NotImplementedError(f"the timeline does not know the effect of {event.TYPE}")
 
+    def _apply_to_key(self, event: events.KeyEvent) -> None:
+        if isinstance(event, events.KeyPaused):
+            self._key_pauses[event.queue] = event.actor or event.worker_id
+        elif isinstance(event, events.KeySet):
+            before, rate = self._own_rate or self._key_rate, event.rate
+            self._own_limit, self._own_rate = event.limit, None
+            if rate is not None:
+                self._own_rate = TokenBucket.full(rate.limit, rate.window_seconds, rate.burst, event.at)
+                if before is not None and before.full_at > event.at:
+                    self._own_rate.keep_tokens(before)
+        else:
+            self._key_pauses.pop(event.queue, None)
+
     def _begin_lease(self, job_id: JobId, *, has_key: bool | None) -> None:
         self._running[job_id] = [tally.microseconds for tally in self._held]
         if self._key is None:
             return
         if has_key is None:
             has_key = self._past.keys.get(job_id) == self._key
-            if job_id not in self._past.keys and (self._key_limit or self._key_rate):
+            if job_id not in self._past.keys and (
+                self._key_limit or self._key_rate or self._own_limit or self._own_rate
+            ):
                 self._misses_keys = True
         if has_key:
             self._running_with_key.add(job_id)
@@ -346,7 +384,7 @@ class _Books:
         self._running_with_key.discard(job_id)
 
     def _take_tokens(self, now: Instant, *, has_key: bool) -> None:
-        for bucket in (self._rate, self._key_rate if has_key else None):
+        for bucket in (self._rate, self._own_rate or self._key_rate if has_key else None):
             if bucket is not None:
                 bucket.take(now)
                 bucket.units = max(bucket.units, 0)  # the grant proves that there was a token
@@ -361,13 +399,11 @@ def _gate(job: JobRecord) -> tuple[TimeKind, str | None]:
     return (TimeKind.ORDER_KEY, job.order_key) if job.batch is None else (TimeKind.MEMBERS, None)
 
 
-def _empty_bucket(
-    limit: int | None, window: float | None, burst: int | None, at: Instant
-) -> TokenBucket | None:
+def _empty_bucket(rate: Rate | None, at: Instant) -> TokenBucket | None:
     """A bucket whose level is unknown. It becomes exact once it is full, or a grant empties the real one.
 
     Starting full would not do: under a backlog each token is taken at once, so it would stay full.
     """
-    if limit is None or window is None or burst is None:
+    if rate is None:
         return None
-    return TokenBucket(limit=limit, window=from_seconds(window), burst=burst, units=0, at=at)
+    return TokenBucket(limit=rate.limit, window=rate.window_seconds, burst=rate.burst, units=0, at=at)

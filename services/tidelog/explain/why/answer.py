@@ -29,6 +29,8 @@ class ReasonCode(StrEnum):
     `topic`, `partition`, and its least age in `seconds`."""
     QUEUE_PAUSED = "queue_paused"
     """The queue is paused. `queue`, `paused_by`, `paused_at`, and `paused_until` for a timed pause."""
+    KEY_PAUSED = "key_paused"
+    """Its concurrency key is paused. `key`, and the details of `queue_paused`. `queue` is `*` for all."""
     JOB_PAUSED = "job_paused"
     """The job itself is paused. `paused_by`, `paused_at`."""
     NOT_DUE = "not_due"
@@ -66,11 +68,12 @@ class ReasonCode(StrEnum):
     """The queue has reached its concurrency limit. `queue`, `limit`, `leased`,
     `jobs`: [{`job_id`, `worker_id`, `lease_expiry`}], at most 16."""
     KEY_LIMIT_REACHED = "key_limit_reached"
-    """Too many jobs with the same `concurrency_key` run. `queue`, `key`, `limit`."""
+    """Too many jobs with the same `concurrency_key` run. `queue`, `key`, `limit`. For a limit of its own,
+    also `set_by` and `set_at`."""
     RATE_LIMITED = "rate_limited"
     """The queue has a rate limit, and other due jobs may come first. `queue`, `limit`, `window_seconds`."""
     KEY_RATE_LIMITED = "key_rate_limited"
-    """Each `concurrency_key` has a rate limit. `queue`, `key`, `limit`, `window_seconds`."""
+    """Its `concurrency_key` has a rate limit. `window_seconds`, and the details of `key_limit_reached`."""
     NO_WORKER = "no_worker"
     """No worker claims jobs from the queue. `queue`, `within_seconds`, `other_workers` (of other queues)."""
     WORKERS_BUSY = "workers_busy"

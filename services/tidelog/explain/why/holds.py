@@ -12,12 +12,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tidelog.inspection.active_workers import ActiveWorkers
-    from tidelog_projections.read.queues import KeyLoad, QueueLoad
+    from tidelog_events.key_controls import KeyControls
+    from tidelog_projections.read.keys import KeyLoad
+    from tidelog_projections.read.queues import QueueLoad
     from tidelog_projections.tables.fold import QueueRow
 
 HEADLINES: Final = {
     ReasonCode.JOB_PAUSED: "The job is paused",
     ReasonCode.QUEUE_PAUSED: "The queue is paused",
+    ReasonCode.KEY_PAUSED: "Its concurrency key is paused",
     ReasonCode.NO_WORKER: "No worker serves the queue",
     ReasonCode.LIMIT_REACHED: "The queue is at its limit",
     ReasonCode.KEY_LIMIT_REACHED: "Its concurrency key is at its limit",
@@ -38,7 +41,7 @@ class DueJob:
     Attributes:
         queue: the settings of its queue.
         running: how many jobs of that queue run.
-        key: its concurrency key, and how many jobs with that key run. None if it has no key.
+        key: its concurrency key. None if it has none.
         workers: the active workers of its partition. None if they are not known.
     """
 
@@ -47,6 +50,11 @@ class DueJob:
     key: KeyLoad | None
     workers: ActiveWorkers | None
     is_paused: bool = False
+
+    @property
+    def own(self) -> KeyControls | None:
+        """The controls that its key has in its queue."""
+        return None if self.key is None else self.key.own
 
     @classmethod
     def in_queue(
@@ -74,16 +82,19 @@ def _barriers(job: DueJob) -> Iterator[ReasonCode]:
         yield ReasonCode.JOB_PAUSED
     if queue.paused:
         yield ReasonCode.QUEUE_PAUSED
+    if job.key is not None and job.key.pauses:
+        yield ReasonCode.KEY_PAUSED
     if job.workers is not None and job.workers.is_complete and not job.workers.serve(queue.queue):
         yield ReasonCode.NO_WORKER
     if queue.concurrency_limit is not None and job.running >= queue.concurrency_limit:
         yield ReasonCode.LIMIT_REACHED
-    if queue.key_limit is not None and job.key is not None and job.key.running >= queue.key_limit:
+    key_limit = queue.key_limit if job.own is None else job.own.limit or queue.key_limit
+    if key_limit is not None and job.key is not None and job.key.running >= key_limit:
         yield ReasonCode.KEY_LIMIT_REACHED
 
 
 def _rates(job: DueJob) -> Iterator[ReasonCode]:
-    if job.queue.key_rate_limit is not None and job.key is not None:
+    if job.key is not None and (job.queue.key_rate_limit or (job.own is not None and job.own.rate)):
         yield ReasonCode.KEY_RATE_LIMITED
     if job.queue.rate_limit is not None:
         yield ReasonCode.RATE_LIMITED

@@ -12,6 +12,7 @@ from tidelog.explain.why.calls import around
 from tidelog.explain.why.ending import ended, purged, traceback_hint
 from tidelog.explain.why.gates import closed_gates, order_reason
 from tidelog.explain.why.holds import RATES, DueJob, holds
+from tidelog.explain.why.key_reasons import key_limits, key_pauses
 from tidelog.explain.why.waits import (
     deadline_before,
     failing_steps,
@@ -33,7 +34,6 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import OperationState
-from tidelog_projections.read.queues import KeyLoad
 from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         )
     found = holds(_as_due(snapshot, job, queue))
     if is_due:
-        yield from _limited(snapshot, job, queue, found)
+        yield from _limited(snapshot, queue, found)
         yield from _resting(snapshot, job)
     # Behind a transaction, the workers look absent or busy.
     if not snapshot.held:
@@ -149,11 +149,11 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 
 
 def _as_due(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> DueJob:
-    diagnostics, key = snapshot.diagnostics, job.concurrency_key
+    diagnostics = snapshot.diagnostics
     return DueJob(
         queue=queue,
         running=diagnostics.leased,
-        key=None if key is None else KeyLoad(key, diagnostics.leased_with_key),
+        key=diagnostics.key,
         workers=snapshot.workers,
         is_paused=job.paused,
     )
@@ -184,6 +184,8 @@ def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
                 "paused_until": optional(queue.paused_until),
             },
         )
+    if snapshot.diagnostics.key is not None:
+        yield from key_pauses(snapshot.diagnostics.key)
 
 
 def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
@@ -230,40 +232,18 @@ def _limit_reached(snapshot: Evidence, queue: QueueRow) -> Reason:
     )
 
 
-def _limited(
-    snapshot: Evidence, job: JobRecord, queue: QueueRow, found: Sequence[ReasonCode]
-) -> Iterator[Reason]:
+def _limited(snapshot: Evidence, queue: QueueRow, found: Sequence[ReasonCode]) -> Iterator[Reason]:
     """The limits among the holds that were found."""
     if ReasonCode.LIMIT_REACHED in found:
         yield _limit_reached(snapshot, queue)
-    if ReasonCode.KEY_LIMIT_REACHED in found:
-        running = snapshot.diagnostics.leased_with_key
-        yield Reason(
-            ReasonCode.KEY_LIMIT_REACHED,
-            f"{plural(running, 'job')} with the concurrency key {job.concurrency_key!r} run, and queue "
-            f"{queue.queue} allows {queue.key_limit}. To change that: "
-            f"{suggest('limit', queue.queue, 'N', per_key=True)}.",
-            {"queue": queue.queue, "key": job.concurrency_key, "limit": queue.key_limit},
-        )
+    if snapshot.diagnostics.key is not None:
+        yield from key_limits(snapshot.diagnostics.key, queue, found)
     if ReasonCode.RATE_LIMITED in found:
         yield Reason(
             ReasonCode.RATE_LIMITED,
             f"Queue {queue.queue} starts at most {plural(queue.rate_limit or 0, 'job')} in "
             f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
             {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
-        )
-    if ReasonCode.KEY_RATE_LIMITED in found:
-        yield Reason(
-            ReasonCode.KEY_RATE_LIMITED,
-            f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit or 0, 'job')} with the "
-            f"concurrency key {job.concurrency_key!r} in {queue.key_rate_window:g} s. To change that: "
-            f"{suggest('rate', queue.queue, 'N/min', per_key=True)}.",
-            {
-                "queue": queue.queue,
-                "key": job.concurrency_key,
-                "limit": queue.key_rate_limit,
-                "window_seconds": queue.key_rate_window,
-            },
         )
 
 

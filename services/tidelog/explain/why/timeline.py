@@ -49,6 +49,8 @@ class TimeKind(StrEnum):
     """`subject` is who paused it."""
     QUEUE_PAUSED = "queue_paused"
     """`subject` is who paused it."""
+    KEY_PAUSED = "key_paused"
+    """`subject` is who paused its concurrency key."""
     KEY_LIMIT = "key_limit"
     """`subject` is its concurrency key. `jobs` held the limit."""
     LIMIT = "limit"
@@ -79,6 +81,7 @@ _PHRASES: Final = {
     TimeKind.ORDER_KEY: "behind earlier jobs with the order key {subject!r}",
     TimeKind.JOB_PAUSED: "the job was paused{by}",
     TimeKind.QUEUE_PAUSED: "the queue was paused{by}",
+    TimeKind.KEY_PAUSED: "its concurrency key was paused{by}",
     TimeKind.KEY_LIMIT: "behind the limit of its key {subject!r}",
     TimeKind.LIMIT: "behind the queue's limit of {subject}",
     TimeKind.KEY_RATE: "behind the rate limit of its key {subject!r}",

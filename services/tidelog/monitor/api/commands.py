@@ -146,10 +146,10 @@ def read_fields(cls: type[Command], body: Json, hidden: frozenset[str] = _OURS) 
 
 def reply_response(reply: Reply, status: int = 200) -> Response:
     """The reply of an engine, with its position."""
-    return json_response(reply, status, {POSITION: _positions([reply])})
+    return json_response(reply, status, {POSITION: positions([reply])})
 
 
-def _positions(replies: Sequence[Reply]) -> str:
+def positions(replies: Sequence[Reply]) -> str:
     """The last event of each partition that the replies know of."""
     newest: dict[int, int] = {}
     for reply in replies:
@@ -245,7 +245,7 @@ async def enqueue(
         is_rejected = all(reply.result is not Result.OK for reply in replies)
         if key is not None and is_rejected:
             _refuse_reuse(access, key, replies)
-        return json_response({"replies": replies}, 200, {POSITION: _positions(replies)})
+        return json_response({"replies": replies}, 200, {POSITION: positions(replies)})
     except (CommandRefused, Problem, BatchTooLarge, RecordTooLarge) as error:
         is_rejected = True
         if key is not None and isinstance(error, Duplicate):

@@ -21,7 +21,7 @@ from tidelog.client.lists.bulk_actions import ACTIONS, RERUN, BulkAction, BulkRe
 from tidelog.client.lists.job_query import read_filters
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
-from tidelog.core.state.limits import demand, estimate_tokens
+from tidelog.core.state.limits import demand
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
     V1,
@@ -41,6 +41,7 @@ from tidelog.util.clock import wall_clock
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant, to_datetime
+from tidelog_events.limits import estimate_tokens
 from tidelog_events.spellings import matching_tags
 from tidelog_events.states import JobState
 from tidelog_events.wire import to_wire

@@ -75,7 +75,7 @@ async def change_limit(page: Page) -> Response:
     if path["name"] not in LimitName:
         raise Problem(404, "There is no such limit.")
     queue, name = check_queue(path["queue"]), LimitName(path["name"])
-    value = _read_limit(name, form.get("value", ""), form.get("burst", ""))
+    value = read_limit(name, form.get("value", ""), form.get("burst", ""), LABELS[name])
     found = await (await page.connections.projection()).read(queues.loads, None, queue)
     current = spelled((found[0].settings.limits if found else Limits()).value_of(name))
     if current != form.get("seen"):
@@ -89,7 +89,7 @@ async def change_limit(page: Page) -> Response:
     )
 
 
-def _read_limit(name: LimitName, text: str, burst: str) -> LimitValue:
+def read_limit(name: LimitName, text: str, burst: str, label: str) -> LimitValue:
     """The value of a form's fields. Raises `Problem`."""
     try:
         return read_fields(Limits, {name: _parse(name, text.strip(), burst.strip())}).value_of(name)
@@ -101,7 +101,7 @@ def _read_limit(name: LimitName, text: str, burst: str) -> LimitValue:
         )
         cause = f"write for example {example}"
     typed = f"{text} burst {burst}" if burst else text
-    raise Problem(422, f"Nothing was stored. {LABELS[name]} cannot be {typed[:_MAX_QUOTED]!r}: {cause}.")
+    raise Problem(422, f"Nothing was stored. {label} cannot be {typed[:_MAX_QUOTED]!r}: {cause}.")
 
 
 def _parse(name: LimitName, text: str, burst: str) -> Json:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog.admin.limit_texts import limit_texts
 from tidelog.client.building.checking import check_queue
 from tidelog.monitor.pages.job_list import with_arguments
+from tidelog.monitor.pages.keys import key_table
 from tidelog.monitor.pages.queue_limits import LABELS, limit_fields
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.drawing import ActivityChart, activity_chart
@@ -123,6 +124,6 @@ async def queue(page: Page) -> Variables:
         "chart": chart_of(page, now, name),
         "flagged": projection.read(audit.of_queues, [name], chart_start(page, now)),
         "running_now": with_arguments(page, projection.read(jobs.page, running, limit=20)),
-        "keys": projection.read(queues.busiest_keys, name, now),
+        "keys": key_table(page, load, now),
         "changes": projection.read(audit.page, AuditFilter(target=name), limit=5),
     }

@@ -15,6 +15,7 @@ from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read import jobs, queues, upcoming
 from tidelog_projections.read.jobs import JobFilter, JobSummary, JobTab
+from tidelog_projections.read.keys import key_loads
 from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
     from tidelog.monitor.rendering.payloads import ShortArguments
     from tidelog_postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
-    from tidelog_projections.read.queues import KeyLoad, QueueLoad
+    from tidelog_projections.read.keys import KeyLoad
+    from tidelog_projections.read.queues import QueueLoad
     from tidelog_projections.read.upcoming import FutureRun, Later
 
 
@@ -33,7 +35,9 @@ _HOURS: Final = {"hour": 1, "12 hours": 12, "24 hours": 24, "7 days": 168}
 _HOUR: Final = 3_600 * SECOND
 _MAX_LATER: Final = 200
 """The page lists at most this many later jobs, and as many runs of schedules."""
-_LASTING: Final = frozenset({ReasonCode.JOB_PAUSED, ReasonCode.QUEUE_PAUSED, ReasonCode.NO_WORKER})
+_LASTING: Final = frozenset(
+    {ReasonCode.JOB_PAUSED, ReasonCode.QUEUE_PAUSED, ReasonCode.KEY_PAUSED, ReasonCode.NO_WORKER}
+)
 """The holds that would stop a job even in an idle queue."""
 
 
@@ -76,7 +80,8 @@ async def _entries(connection: Connection, now: Instant, until: Instant, queue: 
     names = {job.queue for job in due} | {entry.queue for entry in later.entries}
     loads = {load.settings.queue: load for load in await queues.loads_of(connection, names, now)}
     counts = await jobs.tabs(connection, JobFilter(queue=queue), now)
-    keys = await queues.key_loads(connection, [job.job_id for job in due])
+    listed = [*due, *(entry for entry in later.entries if isinstance(entry, JobSummary))]
+    keys = await key_loads(connection, [job.job_id for job in listed])
     return _Entries(due, later, counts[JobTab.DUE], loads, keys, {})
 
 
