@@ -91,6 +91,7 @@ nav:
           - how-to/keys.md
           - how-to/order-and-deadlines.md
           - how-to/queues.md
+          - how-to/tenants.md
       - Connect your application:
           - how-to/job-types.md
           - how-to/django.md

@@ -18,7 +18,7 @@ async def late_findings(session):
 
 async def enqueue_late(session, key):
     at = Instant(wall_clock() - 600 * SECOND).to_datetime()
-    return await session.client.enqueue("w", queue="hooks", concurrency_key=key, due_time=at)
+    return await session.client.enqueue("w", queue="hooks", concurrency_key=key, due=at)
 
 
 async def test_a_paused_key_is_named_with_who_paused_it_and_is_no_backlog(session):
