@@ -165,15 +165,16 @@ def settings(running) -> Iterator[Settings]:
 
 @pytest.fixture
 def check(running, monkeypatch):
-    def run(app, *options):
+    def run(app, *options, other_queues="*"):
         module = ModuleType("checked_release")
         module.app = app
         monkeypatch.setitem(sys.modules, module.__name__, module)
-        done = running.run("check", "checked_release:app", *map(str, options), "--json")
+        others = ("--other-queue", other_queues)  # other tests share the installation
+        done = running.run("check", "checked_release:app", *map(str, options), *others, "--json")
         assert PRIVATE not in done.output
         assert "987654321" not in done.output
         result = SimpleNamespace(**orjson.loads(done.stdout))
-        assert done.exit_code == (1 if result.findings else 0)
+        assert done.exit_code == (1 if result.findings or result.unowned else 0)
         result.causes = [(each["wire_name"], each["cause"]) for each in result.findings]
         result.notes = "\n".join(result.not_checked)
         return result
@@ -197,6 +198,16 @@ def test_the_running_release_is_safe_and_says_what_was_not_checked(check, settin
     assert [name for name, _ in check(release(settings), "--queue", "unchecked").causes] == ["theirs"]
     for value in (PRIVATE, "987654321", "2020-01-31", '"red"'):
         assert value not in shapes.read_text()
+
+
+def test_waiting_jobs_without_a_known_owner_are_not_safe(check, settings, tmp_path) -> None:
+    """The application may have lost the last handler of their queue."""
+    path = tmp_path / "shapes.json"
+    for source in (("--save", path), ("--against", path)):
+        result = check(release(settings), *source, other_queues="mail")
+        assert (result.is_safe, result.findings, result.unowned["unchecked"]) == (False, [], 1)
+        assert "has no handler: " in result.summary
+    assert "unchecked" not in check(release(settings), "--against", path, other_queues="unch*").unowned
 
 
 def test_a_changed_release_has_the_same_findings_with_and_without_a_connection(

@@ -28,6 +28,12 @@ async def check(
         list[str] | None,
         typer.Option("--queue", metavar="QUEUE", help="Its workers serve this queue too. Can be repeated."),
     ] = None,
+    other_queue: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="QUEUE", help="Another application serves this queue. Can be repeated, and have a *."
+        ),
+    ] = None,
     days: Annotated[int, typer.Option(min=0, max=400, help="Days of the log to sample.")] = 35,
     ignore: Annotated[
         list[str] | None,
@@ -48,7 +54,8 @@ async def check(
 ) -> None:
     """Check that new code can decode waiting jobs, their steps, schedules, and a sample of the log.
 
-    Prints no payload, and runs handlers only with --replay. Exits with 1 if there is a finding.
+    Prints no payload, and runs handlers only with --replay. Exits with 1 if there is a finding, or if jobs
+    wait in a queue that no application is known to serve.
     """
     from tidelog.admin.check.deploy import DAYS, CheckTarget, check_deploy
     from tidelog.cli.replay_process import ReplayProcess
@@ -60,7 +67,9 @@ async def check(
         raise UsageError("--replay needs the values of jobs, which a file lacks. Run it without --against.")
     app = load_app(target)
     if against is not None:
-        result = await check_deploy(app, _read_shapes(against), ignored=ignore or ())
+        result = await check_deploy(
+            app, _read_shapes(against), ignored=ignore or (), other_queues=other_queue or ()
+        )
     else:
         settings = app.settings
         async with (
@@ -81,7 +90,9 @@ async def check(
                 save=write,
                 replay=process.replay if replay else None,
             )
-            result = await check_deploy(app, installation, ignored=ignore or ())
+            result = await check_deploy(
+                app, installation, ignored=ignore or (), other_queues=other_queue or ()
+            )
     if as_json:
         print_json(result)
     else:
@@ -90,6 +101,11 @@ async def check(
         for warning in result.warnings:
             print_line(f"Warning: {warning.message}")
         print_line(result.summary)
+        if result.unowned:
+            print_line(
+                "If you have removed their handlers, keep these until the jobs have ended. If another "
+                "application serves such a queue, name it with --other-queue."
+            )
         if result.not_checked:
             print_line("Not checked:")
         for note in result.not_checked:

@@ -73,7 +73,11 @@ class CheckTarget:
 
 
 async def check_deploy(
-    app: Application, against: CheckTarget | Shapes, *, ignored: Collection[str] = ()
+    app: Application,
+    against: CheckTarget | Shapes,
+    *,
+    ignored: Collection[str] = (),
+    other_queues: Collection[str] = (),
 ) -> DeployCheck:
     """Decode the jobs that the workers of an application will get. This runs its validators.
 
@@ -81,13 +85,20 @@ async def check_deploy(
         app: the new code.
         against: the jobs.
         ignored: job types whose past jobs in the log do not count.
+        other_queues: the queues of other applications. `*` stands for any string.
 
     Raises:
         LogError, ProjectionError, KeyStoreUnavailable: a service does not respond.
     """
     if isinstance(against, Shapes):
-        return _check_shapes(CheckTally(app, ignored, is_shape=True), against)
-    report = CheckTally(app, ignored, saves_shapes=against.save is not None, quotes_keys=against.quotes_keys)
+        return _check_shapes(CheckTally(app, ignored, other_queues=other_queues, is_shape=True), against)
+    report = CheckTally(
+        app,
+        ignored,
+        other_queues=other_queues,
+        saves_shapes=against.save is not None,
+        quotes_keys=against.quotes_keys,
+    )
     report.check_declarations(against.queues)
     reader, is_complete = _Reader(app, against, report), False
     limit = asyncio.timeout(against.seconds)
@@ -104,7 +115,9 @@ async def check_deploy(
     result = report.result(is_complete=is_complete)
     if against.save is not None:
         shapes = [shape for _, known in sorted(report.shapes.items()) for _, shape in sorted(known.items())]
-        against.save(Shapes(1, format_instant(wall_clock()), is_complete, result.not_checked, shapes))
+        against.save(
+            Shapes(1, format_instant(wall_clock()), is_complete, result.not_checked, shapes, result.unowned)
+        )
     return result
 
 
@@ -115,6 +128,8 @@ def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
         *shapes.not_checked,
     ]
     report.check_declarations()
+    for queue, count in shapes.unowned.items():
+        report.add_unowned(queue, count)
     for job in shapes.jobs:
         steps = [
             StepValue(name=s.name, kind=s.kind, value=from_python(example_of(s.value))) for s in job.steps
@@ -193,6 +208,8 @@ class _Reader:
         report = self._report
         if not self._is_own(job.queue, job.wire_name):
             report.skip("Jobs and schedules in queues that the application does not declare", job.queue, job)
+            if job.source == "waiting":
+                report.add_unowned(job.queue, job.count)
             return
         if job.queue not in self._queues:
             report.skip("Whether a worker serves these queues, which have jobs of its types", job.queue, job)

@@ -47,13 +47,17 @@ class JobShape(msgspec.Struct, omit_defaults=True):
 
 
 class Shapes(msgspec.Struct):
-    """The file of `tidelog check --save`. `not_checked` says what it lacks."""
+    """The file of `tidelog check --save`. `not_checked` says what it lacks.
+
+    `unowned` counts the waiting jobs by queue whose owner was not known.
+    """
 
     tidelog_shapes: Literal[1]
     saved_at: str
     is_complete: bool
     not_checked: list[str]
     jobs: list[JobShape]
+    unowned: dict[str, int] = {}
 
 
 def shape_of(value: Any, names: Container[str], depth: int = 0) -> Any:

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from tidelog.admin.check.report import DeployCheck
 from tidelog.handler.signature import DefinitionError
 from tidelog.monitor.api.common import V1, Viewer, connections_of, json_response, returns
-from tidelog.monitor.connections import Connections
+from tidelog.monitor.connections import Connections, TimedCheck
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.settings import SettingsError
@@ -27,19 +27,19 @@ async def check(request: Request, _access: Viewer) -> Response:
 
     At most a minute old. It reads for five seconds; `is_complete` says whether that was enough.
     """
-    result = await _check(connections_of(request))
-    if result is None:
+    checked = await _check(connections_of(request))
+    if checked is None:
         raise Problem(409, _NO_APPLICATION)
-    return json_response(result)
+    return json_response(checked.result)
 
 
 @page("/check", "check.html", interval=None)
 async def check_page(page: Page) -> Variables:
     """The findings, and what was not checked."""
-    return {"result": await _check(page.connections), "no_application": _NO_APPLICATION}
+    return {"checked": await _check(page.connections), "no_application": _NO_APPLICATION}
 
 
-async def _check(connections: Connections) -> DeployCheck | None:
+async def _check(connections: Connections) -> TimedCheck | None:
     try:
         return await connections.deploy_check()
     except (SettingsError, DefinitionError) as error:
