@@ -55,7 +55,7 @@ class Site:
 
     def link(self) -> str:
         """A new sign-in link."""
-        return self.run("monitor", "link", "--port", self.address.rpartition(":")[2])
+        return self.run("monitor", "link")
 
     def api(self, name: str, scopes: str) -> httpx.Client:
         """A client with a new token."""

@@ -91,16 +91,16 @@ async def test_a_link_signs_in_once_however_many_monitors_there_are(
 ) -> None:
     link = new_link(settings)
     signed_in = await browser.get(link)
-    assert "Signed in" in signed_in.text
+    assert signed_in.status_code == 303
     [cookie] = signed_in.headers.get_list("set-cookie")
-    assert {"HttpOnly", "SameSite=strict", "Path=/"} <= set(cookie.split("; "))
+    assert {"HttpOnly", "SameSite=lax", "Path=/"} <= set(cookie.split("; "))
     assert ">ann<" in (await browser.get("/jobs")).text
     async with browse(monitor_app(settings)) as other:
         for wrong in (link, f"{link}x", "/sign-in?code=a.b", "/sign-in?code="):
             refused = await other.get(wrong)
             assert "has been used, is more than ten minutes old, or comes from another folder" in refused.text
             assert "set-cookie" not in refused.headers
-        assert "Signed in" in (await other.get(new_link(settings))).text
+        assert (await other.get(new_link(settings))).status_code == 303
 
 
 async def test_jobs_in_every_state_and_with_every_past_have_a_page(

@@ -65,7 +65,7 @@ async def test_the_command_that_a_log_names_signs_in(
         link = await asyncio.to_thread(
             subprocess.check_output, shlex.split(command), cwd=folder or "/", env=variables, text=True
         )
-        assert "Signed in" in (await browser.get(link.strip())).text
+        assert (await browser.get(link.strip())).status_code == 303
         assert (await browser.get(f"{address}/api/v1/jobs")).status_code == 200
     requests = [record.getMessage() for record in caplog.records if record.name == "uvicorn.access"]
     assert any("/sign-in" in line for line in requests)

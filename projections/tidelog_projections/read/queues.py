@@ -185,6 +185,11 @@ async def _due(
     return found
 
 
+def like_patterns(patterns: Iterable[str]) -> list[str]:
+    """Patterns of queues, in which `*` stands for any string, as patterns of `LIKE`."""
+    return [pattern.replace("_", r"\_").replace("*", "%") for pattern in patterns]
+
+
 class Busiest(NamedTuple):
     """Some queues, first the one whose oldest due job has waited longest, and how many there are in all."""
 
@@ -200,8 +205,7 @@ async def busiest(
     If there are more than `limit`, those of the jobs that have been due for longest, and then those with the
     most Scheduled and Leased jobs.
     """
-    like = [pattern.replace("_", r"\_").replace("*", "%") for pattern in patterns]
-    rows = await connection.fetch(_BUSIEST, now, like, limit)
+    rows = await connection.fetch(_BUSIEST, now, like_patterns(patterns), limit)
     found = await loads_of(connection, [row["queue"] for row in rows], now)
     found.sort(key=lambda load: (load.oldest_due is None, load.oldest_due))
     return Busiest(found, rows[0]["total"] if rows else 0)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.states import JobState
 from tidelog_postgres.statements import storable
+from tidelog_projections.read.queues import like_patterns
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from tidelog_postgres.connection import Connection
 
 MAX_HITS: Final = 10
@@ -29,56 +33,54 @@ class FoundJob:
 
 @dataclass(frozen=True, slots=True)
 class Hits:
-    """What was found, at most `MAX_HITS` of each kind, by name."""
+    """What was found, at most `MAX_HITS` of each kind, by name. `is_cut`: whether there is more."""
 
     jobs: list[FoundJob]
     queues: list[QueueName]
     wire_names: list[str]
     schedules: list[ScheduleId]
+    is_cut: bool = False
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
+_SHORT_ID: Final = re.compile(r"(.+?)(?:…|\.\.\.)([0-9a-f]+)")
+"""An id as lists show it, without its middle."""
+_LIMIT: Final = f"LIMIT {MAX_HITS + 1}"
+_IS_VISIBLE: Final = "queue LIKE ANY($2::text[])"
 # No character of an id sorts after "~".
 _JOBS: Final = (
     "SELECT job_id, wire_name, state FROM tidelog.jobs WHERE job_id >= $1 AND job_id < $1 || '~'"
-    f" ORDER BY job_id LIMIT {MAX_HITS}"
+    f" AND job_id LIKE $3 AND {_IS_VISIBLE} ORDER BY job_id {_LIMIT}"
 )
 _JOBS_BY_KEY: Final = f"""
 SELECT j.* FROM (
-    SELECT queue || '/' || $1 AS first FROM tidelog.queue_depths GROUP BY queue
+    SELECT queue || '/' || $1 AS first FROM tidelog.queue_depths WHERE {_IS_VISIBLE} GROUP BY queue
     ORDER BY queue LIMIT {_MAX_QUEUES}
 ) AS q CROSS JOIN LATERAL (
-    SELECT job_id, wire_name, state FROM tidelog.jobs WHERE job_id >= q.first AND job_id < q.first || '~'
-    ORDER BY job_id LIMIT {MAX_HITS}
-) AS j LIMIT {MAX_HITS}
+    SELECT job_id, wire_name, state FROM tidelog.jobs
+    WHERE job_id >= q.first AND job_id < q.first || '~' AND job_id LIKE $3 ORDER BY job_id {_LIMIT}
+) AS j {_LIMIT}
 """
-_QUEUES: Final = (
-    "SELECT queue FROM tidelog.queues WHERE position(lower($1) IN lower(queue)) > 0"
-    f" ORDER BY queue LIMIT {MAX_HITS}"
-)
-_WIRE_NAMES: Final = (
-    "SELECT DISTINCT wire_name FROM tidelog.job_counts WHERE position(lower($1) IN lower(wire_name)) > 0"
-    f" ORDER BY wire_name LIMIT {MAX_HITS}"
-)
-_SCHEDULES: Final = (
-    "SELECT schedule_id FROM tidelog.schedules WHERE position(lower($1) IN lower(schedule_id)) > 0"
-    f" ORDER BY schedule_id LIMIT {MAX_HITS}"
-)
+_NAMES: Final = [
+    f"SELECT DISTINCT {name} FROM tidelog.{table} WHERE position(lower($1) IN lower({name})) > 0"
+    f" AND {_IS_VISIBLE} ORDER BY {name} {_LIMIT}"
+    for table, name in (("queues", "queue"), ("job_counts", "wire_name"), ("schedules", "schedule_id"))
+]
 
 
-async def search(connection: Connection, text: str) -> Hits:
-    """Search for a string.
+async def search(connection: Connection, text: str, patterns: Iterable[str] = ("*",)) -> Hits:
+    """Search for a string, in the queues that match a pattern.
 
-    Jobs are found by the start of their id or of its key, all others by any part of their name.
+    Jobs are found by the start of their id or of its key, or by their short id. All others are found by any
+    part of their name.
     """
-    text = storable(text.strip())
+    text, visible = storable(text.strip()), like_patterns(patterns)
     if not text:
         return Hits([], [], [], [])
-    found = await connection.fetch(_JOBS if "/" in text else _JOBS_BY_KEY, text)
-    return Hits(
-        [FoundJob(row["job_id"], row["wire_name"], JobState(row["state"])) for row in found],
-        [row["queue"] for row in await connection.fetch(_QUEUES, text)],
-        [row["wire_name"] for row in await connection.fetch(_WIRE_NAMES, text)],
-        [row["schedule_id"] for row in await connection.fetch(_SCHEDULES, text)],
-    )
+    start, end = short.groups() if (short := _SHORT_ID.fullmatch(text)) else (text, "")
+    found = await connection.fetch(_JOBS if "/" in start else _JOBS_BY_KEY, start, visible, f"%{end}")
+    jobs = [FoundJob(row["job_id"], row["wire_name"], JobState(row["state"])) for row in found]
+    names = [[row[0] for row in await connection.fetch(query, text, visible)] for query in _NAMES]
+    queues, wire_names, schedules = (each[:MAX_HITS] for each in names)
+    return Hits(jobs[:MAX_HITS], queues, wire_names, schedules, max(map(len, (jobs, *names))) > MAX_HITS)

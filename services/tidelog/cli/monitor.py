@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -22,7 +23,7 @@ from tidelog.runtime.usage import current_user, missing_package
 from tidelog_postgres.paths import is_missing
 
 if TYPE_CHECKING:
-    pass
+    from pathlib import Path
 
 HostOption = Annotated[str, typer.Option(help="Address to listen on.")]
 PortOption = Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0: any free one.")]
@@ -61,13 +62,19 @@ async def _serve(host: str, port: int, target: str | None, metrics: str | None, 
 
 
 @app.command()
-def link(host: HostOption = DEFAULT_HOST, port: PortOption = DEFAULT_PORT) -> None:
+def link(
+    host: Annotated[str | None, typer.Option(help="The monitor's host. Default: where it listens.")] = None,
+    port: Annotated[
+        int | None, typer.Option(min=0, max=65_535, help="The monitor's port. Default: where it listens.")
+    ] = None,
+) -> None:
     """Print a link that signs you in once, with all permissions."""
     command(_link)(host, port)
 
 
-async def _link(host: str, port: int) -> None:
+async def _link(host: str | None, port: int | None) -> None:
     from tidelog.monitor.security.access import AccessFile
+    from tidelog.monitor.security.addresses import newest_address
     from tidelog.monitor.security.signing import Signer, sign_in_link
 
     settings = read_settings()
@@ -78,7 +85,9 @@ async def _link(host: str, port: int) -> None:
             "folder in which the monitor was started."
         )
     signer = Signer(access_file.rules().secret)
-    print_line(sign_in_link(f"http://{host}:{port}{settings.monitor_prefix}", signer, current_user()))
+    used_host, used_port = newest_address(access_file.path) or (DEFAULT_HOST, DEFAULT_PORT)
+    address = f"http://{host or used_host}:{port or used_port}{settings.monitor_prefix}"
+    print_line(sign_in_link(address, signer, current_user()))
 
 
 @app.command()
@@ -100,8 +109,28 @@ async def _token(name: str, scopes: str, expires: str | None) -> None:
 
     settings = read_settings()
     until = None if expires is None else parse_time("--expires", expires)
-    print_line(AccessFile(settings.monitor_access).add_token(name, scopes, until))
+    if until is not None and until <= datetime.now(UTC):
+        raise UsageError(
+            f"--expires is {expires}, which has passed. Name a later time, or a duration such as 90d."
+        )
+    access_file = AccessFile(settings.monitor_access)
+    if "monitor_access" not in settings.model_fields_set:
+        _refuse_subfolder(access_file.path)
+    print_line(access_file.add_token(name, scopes, until))
     print_message(f"Its hash and scopes are in {settings.monitor_access}. To revoke it, delete its lines.")
+
+
+def _refuse_subfolder(path: Path) -> None:
+    """Raise `UsageError` if this folder has no `.tidelog`, while a parent folder has an access file."""
+    if not is_missing(path.parent):
+        return
+    here = path.parents[1]
+    for folder in here.parents:
+        if (found := folder / path.relative_to(here)).is_file():
+            raise UsageError(
+                f"There is no {path}, but there is {found}. Run this command in {folder}. To create another "
+                "access file, name it in TIDELOG_MONITOR_ACCESS."
+            )
 
 
 async def mcp(

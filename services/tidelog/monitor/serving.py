@@ -16,6 +16,7 @@ import uvicorn
 
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.security.access import AccessFile, MonitorError
+from tidelog.monitor.security.addresses import announced
 from tidelog.monitor.security.signing import Signer, sign_in_link
 from tidelog.util.clock import unless_stopped
 
@@ -113,15 +114,10 @@ async def serve_monitor(
         shown = f"[{shown}]" if ":" in shown else shown
         used_port = listener.getsockname()[1]
         address = f"http://{shown}:{used_port}{settings.monitor_prefix}"
-        async with app.router.lifespan_context(app):
-            yield Served(
-                shown,
-                used_port,
-                address,
-                partial(sign_in_link, address, Signer(rules.secret), user),
-                run,
-                app.state.connections.respond,
-            )
+        new_link = partial(sign_in_link, address, Signer(rules.secret), user)
+        with announced(access_file.path, shown, used_port):
+            async with app.router.lifespan_context(app):
+                yield Served(shown, used_port, address, new_link, run, app.state.connections.respond)
 
 
 class _Server(uvicorn.Server):

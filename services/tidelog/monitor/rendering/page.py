@@ -36,13 +36,15 @@ from tidelog.monitor.security.limits import MAX_URL_BYTES
 from tidelog.monitor.security.signing import NOTICE_SECONDS
 from tidelog.monitor.static import static_path
 from tidelog.monitor.streams import EventStream
-from tidelog.util.clock import gather
+from tidelog.util.clock import gather, wall_clock
 from tidelog.util.formatting import due_after_call, duration, plural, seconds, span
 from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
-from tidelog_events.instants import format_instant
+from tidelog_events.instants import SECOND, format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
 from tidelog_postgres.errors import QueryTimeout
+from tidelog_projections.read import queues
+from tidelog_projections.read.inspection import RECENT_SECONDS
 from tidelog_projections.tables.failures import STEP_GROUP
 
 Variables: TypeAlias = Mapping[str, object]
@@ -86,14 +88,17 @@ def _short_id(job_id: str) -> str:
 
 
 def _limit(detail: bytes) -> str:
-    """What a setting of a queue was set to, as the audit has it."""
+    """What a setting was set to, or the name of a signal, as the audit has it."""
     match loads(detail):
         case {"fair": bool(fair)}:
             return "on" if fair else "off"
         case {"until": str(until)}:
             return until
-        case {"limit": int(limit), "window_seconds": int() | float() as window}:
-            return f"{limit:,} in {seconds(window)}"
+        case {"name": str(name)}:
+            return name
+        case {"limit": int(limit), "window_seconds": int() | float() as window, **others}:
+            burst = "" if others.get("burst") in (None, limit) else f", burst {others['burst']}"
+            return f"{limit:,} in {seconds(window)}{burst}"
         case {"limit": int(limit)}:
             return f"{limit:,}"
         case _:
@@ -158,7 +163,12 @@ _environment.filters |= {
     "span": span,
     "seconds": seconds,
 }
-_environment.globals |= {"part": _part, "form_id": _form_id, "due_after_call": due_after_call}
+_environment.globals |= {
+    "part": _part,
+    "form_id": _form_id,
+    "due_after_call": due_after_call,
+    "recent_micros": RECENT_SECONDS * SECOND,
+}
 _environment.tests["step_group"] = lambda group: group.startswith(STEP_GROUP)
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
 _environment.tests["lease_expiry"] = is_lease_expiry
@@ -307,7 +317,7 @@ class Page:
             path=self.request.scope.get("root_path") or "/",
             secure=self.request.scope.get("scheme") == "https",
             httponly=True,
-            samesite="strict",
+            samesite="lax",  # a link from another site must open its page; the gate guards each change
         )
 
     @property
@@ -372,6 +382,8 @@ def page(
             return dict(zip(found, await gather(map(_read, found.values())), strict=True))
 
         async def respond(request: Request) -> Response:
+            if has_queue_filter and scope is Scope.VIEW and (narrowed := await _to_own_queue(Page(request))):
+                return narrowed
             require(
                 request, scope, has_queue_filter=has_queue_filter, handler_checks_queues=handler_checks_queues
             )
@@ -392,6 +404,21 @@ def page(
         return handler
 
     return declare
+
+
+async def _to_own_queue(page: Page) -> Response | None:
+    """Lead a browser whose user may view only some queues from a list of all queues to that of one."""
+    patterns = page.visit.access.grants.queues(Scope.VIEW)
+    if page.visit.access.channel != "web" or any(page.request.query_params.getlist("queue")):
+        return None
+    if not patterns or page.allows(Scope.VIEW):
+        return None
+    names = [pattern for pattern in patterns if "*" not in pattern]
+    if not names:
+        projection = await page.connections.projection()
+        found = await projection.read(queues.busiest, wall_clock(), limit=1, patterns=patterns)
+        names = [load.settings.queue for load in found.loads]
+    return RedirectResponse(page.here(queue=names[0]) if names else page.url("/queues"), 303)
 
 
 def action(
@@ -442,6 +469,18 @@ def local_part(address: str) -> str:
     return f"/{path}{'?' if parts.query else ''}{parts.query}" if address else ""
 
 
+def _way_around(page: Page, problem: Problem) -> str | None:
+    """Where to lead a browser instead of showing a problem."""
+    path = path_of(page.request)
+    if problem.status == 401:
+        return page.sign_in
+    if problem.status == 403 and path == "/" and page.visit.access.grants.queues(Scope.VIEW):
+        return page.url("/queues")
+    if problem.status == 404 and path.endswith("/") and path != "/":
+        return local_part(f"{page.url('/' + path.strip('/'))}?{page.request.url.query}")
+    return None
+
+
 def error_response(request: Request, problem: Problem) -> Response:
     """An error as a problem document, or as a page for browsers."""
     is_for_people = "text/html" in request.headers.get("accept", "") and "tidelog.visit" in request.scope
@@ -454,8 +493,8 @@ def error_response(request: Request, problem: Problem) -> Response:
         return Response(text, media_type="text/event-stream")
     if request.headers.get("hx-request-type") == "partial":  # for a part of a page
         return HTMLResponse(f"<p>{_with_code(problem.detail)}</p>", problem.status)
-    if problem.status == 401 and request.method == "GET":
-        return RedirectResponse(page.sign_in, 303)
+    if request.method == "GET" and (address := _way_around(page, problem)):
+        return RedirectResponse(address, 303)
     if request.method == "POST" and is_own_address(request, request.headers.get("referer", "")):
         back = page.back(problem.detail)  # reloading a page at this address would send the form again
         if "hx-request" in request.headers:  # htmx shall open the page, not insert a part of it

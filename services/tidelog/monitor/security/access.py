@@ -348,6 +348,8 @@ class AccessFile:
         if _TOKEN_NAME.fullmatch(name) is None:
             raise MonitorError(f"The name {name!r} must have 1 to 100 characters of A-Z a-z 0-9 _ -.")
         grants = Grants.parse(scopes)
+        if grants == NOTHING:
+            raise MonitorError("A token without scopes could do nothing. Name some, such as `view`.")
         if any(token.name == name for token in self.rules().tokens.values()):
             raise MonitorError(
                 f"{self.path} has a token {name} already. Delete its lines, or use another name."

@@ -46,7 +46,7 @@ API: Final = "/api/"
 CALLER: Final = "tidelog.caller"
 """The key in the ASGI scope for the `Access` of the user, if `tools.py` sends the request in-process."""
 _LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
-_UNUSABLE: Final = "The access file of the monitor is invalid or gone, so it accepts nobody. See its log."
+UNUSABLE: Final = "The access file of the monitor is invalid or gone, so it accepts nobody. See its log."
 _PROBES: Final = frozenset({"/healthz", "/readyz"})
 """Orchestrators ask for these by address, not by name."""
 _DOTS: Final = r"(?=~*\.{1,2}(/|$))"
@@ -235,12 +235,12 @@ class Gate:
             token = rules.token(text)
             if token is None:
                 self._failures.count(address_of(request))
-                detail = "This token is unknown or has expired." if rules.is_usable else _UNUSABLE
+                detail = "This token is unknown or has expired." if rules.is_usable else UNUSABLE
                 raise Problem(401, detail, headers={"WWW-Authenticate": "Bearer"})
             return Access(token.name, token.grants, "api")
         if (named := await self._named_by_proxy(request)) is not None:
             if not rules.is_usable:  # the default may be more than the file gave them
-                raise Problem(401, _UNUSABLE)
+                raise Problem(401, UNUSABLE)
             user, groups = named
             return Access(user, rules.grants_of(user, groups))
         signer = Signer(rules.secret)
@@ -290,7 +290,9 @@ async def _read_form(request: Request, visit: Visit) -> tuple[ImmutableMultiDict
         text = await read_body(request, MAX_FORM_BYTES)
         form, body = parse_form(text), replay(text, body)
     token = request.headers.get("x-csrf-token") or dict(form).get("csrf", "")
-    if access.is_signed_in and not visit.signer.is_csrf_token(access.owner, token):
+    # The form may date from before a sign-in in another tab. It has a credential, and uses no session.
+    needs_token = access.is_signed_in and path_of(request) != "/sign-in"
+    if needs_token and not visit.signer.is_csrf_token(access.owner, token):
         raise Problem(
             403, "Nothing has changed: the page was too old, or you have signed in again. Repeat the action."
         )
