@@ -238,10 +238,10 @@ def test_one_of_5000_schedules_is_found_by_keyboard(page: Page) -> None:
     page.goto("/schedules")
     for key in ("Tab", "Enter", "Tab"):  # skips the navigation
         page.keyboard.press(key)
-    page.keyboard.type("sle")
+    page.keyboard.type("sle \n")
     expect(page.locator("tbody tr")).to_have_count(1)
-    for key in ("Tab", "Tab", "Enter"):
-        page.keyboard.press(key)
+    expect_updates(page)
+    page.locator("tbody a").first.press("Enter")
     expect(page.get_by_role("heading", name="mail/newsletter")).to_be_visible()
 
 

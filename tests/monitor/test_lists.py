@@ -104,7 +104,8 @@ async def test_arguments_are_shown_and_searched_only_with_sensitive(postgres_dsn
         assert "cannot read the arguments of 1 encrypted job" in texts
         assert ("/bulk/" in texts, "/ticked/" in texts, "hx-sse:connect" in texts) == (False, True, False)
         assert (await browser.get("/bulk/cancel?queue=mail&arguments=odd&at=1")).status_code == 422
-        assert (await browser.get("/jobs?queue=mail&arguments=" + "a+" * 6)).status_code == 422
+        too_long = (await browser.get("/jobs?queue=mail&arguments=" + "a+" * 6)).text
+        assert ("at most 5 words" in too_long, 'value="a a a a a a"' in too_long) == (True, True)
         assert (await search("queue=mail&tab=running&arguments=ann1"))[0] == [["001"]]
         assert (await search("queue=mail&wire_name=other&arguments=ann"))[0] == [[]]
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from tidelog_postgres.connection import Connection
 
 _LAST_CHARACTER: Final = "\U0010ffff"
+_CHANNELS: Final = ("web", "api", "mcp")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,7 @@ class AuditFilter:
     """Which entries to list. None: all.
 
     Attributes:
+        actor: also matches that name with a channel of the monitor, as in `ann (web)`.
         target: a job, queue or schedule, or `data_key:` and the name of an erased key.
         bulk: the entries of one bulk action. The ids of its commands begin with this string.
     """
@@ -32,6 +34,7 @@ class AuditFilter:
     actor: str | None = None
     target: str | None = None
     bulk: str | None = None
+    action: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,9 +97,12 @@ async def page(
     arguments = Arguments()
     conditions = [
         f"{name} = {arguments.add(value)}"
-        for name in ("actor", "target")
+        for name in ("action", "target")
         if (value := getattr(filters, name)) is not None
     ]
+    if filters.actor is not None:
+        spellings = [filters.actor, *(f"{filters.actor} ({channel})" for channel in _CHANNELS)]
+        conditions.append(f"actor IN ({', '.join(map(arguments.add, spellings))})")
     order, kind = ("at", int) if filters.bulk is None else ("command_id", str)
     if filters.bulk is not None:
         bulk = arguments.add(filters.bulk)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog_events.transitions import TRANSITION_CLASSES
 from tidelog_projections.read import audit, jobs
 from tidelog_projections.read.audit import AuditFilter
 
@@ -13,15 +14,18 @@ if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.audit import AuditPage
 
+_ACTIONS: Final = sorted({"erase", *(cls.AUDIT.action for cls in TRANSITION_CLASSES if cls.AUDIT)})
+
 
 @page("/audit", "audit.html", interval=5.0)
 async def list_changes(page: Page) -> Variables:
     """Changes that people and programs made, the newest first."""
     query = page.request.query_params
-    given = {name: query.get(name) or None for name in ("actor", "target", "bulk")}
+    given = {name: query.get(name) or None for name in ("actor", "action", "target", "bulk")}
     projection = await page.connections.projection()
     return {
         "changes": _changes(projection, AuditFilter(**given), query.get("after") or None),
+        "actions": _ACTIONS,
         "filters": {name: value for name, value in given.items() if value is not None},
     }
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from starlette.datastructures import QueryParams
 
+from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_actions import ACTIONS
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.explain.bulk_warnings import WARNINGS
@@ -138,13 +139,18 @@ async def list_jobs(page: Page) -> Variables:
     projection = await page.connections.projection()
     after = query.get("after") or None
     search, words = query.get("arguments", "").strip(), await filters_in_words(page)
-    reading: Awaitable[JobPage | PayloadSearch]
+    listing, refusal = None, None
     if search:
         require(page.request, Scope.SENSITIVE, has_queue_filter=True)  # or its hits would reveal payloads
         page.is_live = False  # it would search again each second
-        reading = projection.read(payloads.search, shown, payload_test(search), after=after)
+        try:
+            test = payload_test(search)
+        except InvalidCommand as error:  # the form stays, so that the user can shorten the search
+            refusal = str(error)
+        else:
+            listing = with_arguments(page, projection.read(payloads.search, shown, test, after=after))
     else:
-        reading = projection.read(jobs.page, shown, after=after)
+        listing = with_arguments(page, projection.read(jobs.page, shown, after=after))
     is_all = not search and replace(shown, order=JobOrder.LATEST) == JobFilter()
     states = frozenset(shown.states or JobState)
     return {
@@ -156,7 +162,8 @@ async def list_jobs(page: Page) -> Variables:
         "filters": words,
         "search": search,
         "may_search": page.allows(Scope.SENSITIVE, shown.queue),
-        "listing": with_arguments(page, reading),
+        "listing": listing,
+        "refusal": refusal,
         "actions": [
             kind
             for kind, action in ACTIONS.items()

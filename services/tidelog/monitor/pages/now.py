@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -37,6 +38,20 @@ async def _has_worker(page: Page) -> bool:
     return bool((await all_active_workers(log, topics)).all)
 
 
+def _first_enqueue(page: Page) -> str | None:
+    """A command that enqueues a job of the monitor's application. Capitals stand for its arguments."""
+    application = page.connections.application
+    definitions = [] if application is None else [each for each in application.registry if not each.source]
+    if not definitions:
+        return None
+    first = definitions[0]
+    words = ["tidelog", "enqueue", first.wire_name, "--queue", first.queue]
+    required = [each.name for each in first.signature.parameters if each.default is each.empty]
+    if required:
+        words += ["--payload", "{" + ", ".join(f'"{name}": {name.upper()}' for name in required) + "}"]
+    return shlex.join(words)
+
+
 @page("/", "now.html")
 async def now(page: Page) -> Variables:
     """Problems, the last hour, and what waits, runs and fails. Without Postgres, only the problems."""
@@ -53,6 +68,7 @@ async def now(page: Page) -> Variables:
         "unavailable": None,
         "has_jobs": has_jobs,
         "has_worker": has_worker,
+        "first_job": None if has_jobs else _first_enqueue(page),
         "work": _work(page, moment),
         "chart": chart_of(page, moment),
         "running": with_arguments(page, projection.read(jobs.page, running, limit=_MAX_RUNNING)),

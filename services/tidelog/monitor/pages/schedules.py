@@ -22,7 +22,7 @@ async def list_schedules(page: Page) -> Variables:
     filters = ScheduleFilter(queue=None if queue is None else QueueName(queue), search=search)
     projection = await page.connections.projection()
     found = projection.read(schedules.page, filters, after=query.get("after") or None)
-    return {"found": found, "search": search}
+    return {"found": found, "search": search, "queue": queue}
 
 
 @page("/schedules/{queue}/{name}", "schedule.html", interval=5.0)

@@ -19,6 +19,9 @@ from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import Instant, NotAnInstant
 from tidelog_events.spellings import parse_time_or_duration
+from tidelog_events.states import JobState
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter
 
 if TYPE_CHECKING:
     from tidelog.monitor.connections import Connections
@@ -85,4 +88,6 @@ async def what_if_page(page: Page) -> Variables:
         given = Parameters.model_validate(fields)
     except ValidationError as error:
         raise RequestValidationError(error.errors()) from None
-    return {"found": await _ask(page.connections, page.request.path_params["queue"], given)}
+    found = await _ask(page.connections, page.request.path_params["queue"], given)
+    backlog = JobFilter(queue=found.queue, states=(JobState.SCHEDULED,), until=found.since)
+    return {"found": found, "older": await (await page.connections.projection()).read(jobs.count, backlog)}

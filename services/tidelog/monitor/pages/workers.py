@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from functools import partial
 
-from tidelog.inspection.active_workers import WorkerStatus
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, WorkerStatus
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, Variables, page
@@ -16,19 +16,31 @@ from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobFilter
 from tidelog_projections.tables.workers import WorkerRow
 
-_SILENT_SECONDS: Final = 30
-"""Workers renew leases more often. With leases of over a minute, a healthy one may seem silent."""
-
 
 def is_silent(worker: WorkerRow, now: Instant) -> bool:
-    """Whether a worker holds jobs, but has probably died."""
-    return worker.leases > 0 and now - worker.last_seen > _SILENT_SECONDS * SECOND
+    """Whether a worker holds jobs, but has probably died: it renews a lease after a third of its length."""
+    if not worker.leases or worker.lease_expiry is None:
+        return False
+    return now - worker.last_seen > (worker.lease_expiry - worker.last_seen) / 2
+
+
+def _is_gone(worker: WorkerStatus, active: ActiveWorkers) -> bool:
+    """Whether a worker has neither run nor asked for a job in the last minute."""
+    return (
+        active.is_complete
+        and not worker.queues
+        and not worker.leases
+        and wall_clock() - worker.last_seen > ACTIVE_SECONDS * SECOND
+    )
 
 
 @page("/workers", "workers.html", interval=2.0)
 async def list_workers(page: Page) -> Variables:
     """All workers of the last week."""
-    return {"found": _by_trouble(page)}
+    return {
+        "found": _by_trouble(page),
+        "is_gone": partial(_is_gone, active=await page.connections.active_workers()),
+    }
 
 
 async def _by_trouble(page: Page) -> list[tuple[WorkerStatus, bool]]:
@@ -56,5 +68,6 @@ async def worker(page: Page) -> Variables:
     return {
         "worker": found,
         "is_silent": is_silent(found, wall_clock()),
+        "is_gone": _is_gone(found, await page.connections.active_workers()),
         "running": with_arguments(page, projection.read(jobs.page, running)),
     }

@@ -7,13 +7,17 @@ from typing import Final
 from starlette.responses import Response
 
 from tidelog.client.repairing import sentences_about_left
+from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.graph import HEIGHT, WIDTH, draw, part_of
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
 from tidelog.util.formatting import plural
+from tidelog_events.causes import CancelCause
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.workflow_record import JobGroup
+from tidelog_events.workflow_record import JobGroup, WorkflowRecord
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter
 from tidelog_projections.tables import workflows
 
 _MAX_NODES: Final = 60
@@ -21,10 +25,11 @@ _MAX_NODES: Final = 60
 _MAX_DRAWN: Final = 100
 """If there are still more nodes, only a part is drawn."""
 _MAX_ROWS: Final = 200
+_MAX_FAILURES: Final = 10
 _NAMED_JOBS: Final = 2
 """A notice has room for this many of the jobs that a repair has left."""
 _BEFORE: Final = 2
-"""A part begins this many jobs before the first one that has not succeeded."""
+"""A part begins this many jobs before the current one."""
 _STATES: Final = (
     JobState.DEAD_LETTERED,
     JobState.QUARANTINED,
@@ -49,31 +54,51 @@ async def list_workflows(page: Page) -> Variables:
 async def workflow(page: Page) -> Variables:
     """One workflow as a graph, and as a table."""
     workflow_id = page.request.path_params["workflow_id"]
-    found = await (await page.connections.projection()).workflow(workflow_id)
+    projection = await page.connections.projection()
+    found = await projection.workflow(workflow_id)
     if found is None:
         raise Problem(404, f"No job has the workflow id {workflow_id}, or all have been deleted.")
     groups = found.groups(merge_similar=len(found.steps) > _MAX_NODES)
     named_jobs = list(found.steps.items())
-    first_node = _start_of_part([_state_of(group) for group in groups], _MAX_DRAWN)
-    first_row = _start_of_part([job.state for _, job in named_jobs], _MAX_ROWS)
+    current = _current([_state_of(group) for group in groups])
+    first_node = _start_of_part(current, len(groups), _MAX_DRAWN)
+    first_row = _start_of_part(_current([job.state for _, job in named_jobs]), len(named_jobs), _MAX_ROWS)
+    # The record of a very large workflow lacks some jobs, so its failures have their own query.
+    failed = JobFilter(workflow_id=workflow_id, states=tuple(sorted(REQUEUEABLE_STATES)))
     return {
         "workflow": found,
         "graph": draw(part_of(groups, first_node, _MAX_DRAWN)),
+        "current_node": current - first_node,
+        "failures": with_arguments(page, projection.read(jobs.page, failed, limit=_MAX_FAILURES)),
         "is_whole": len(groups) <= _MAX_DRAWN,
         "rows": named_jobs[first_row : first_row + _MAX_ROWS],
         "first_row": first_row,
         "size": (WIDTH, HEIGHT),
         "state_of": _state_of,
-        "is_broken": any(found.counts[state] for state in REQUEUEABLE_STATES),
+        "is_broken": _is_broken(found),
     }
 
 
-def _start_of_part(states: list[JobState], size: int) -> int:
-    """The index of the first of `size` jobs to show, so that they include the first unfinished one."""
-    current = next(
-        (number for number, state in enumerate(states) if state is not JobState.SUCCEEDED), len(states)
-    )
-    return max(min(current - _BEFORE, len(states) - size), 0)
+def _current(states: list[JobState]) -> int:
+    """The index of the first failure, else of the first job that has not succeeded, else of the last."""
+    failed = (number for number, state in enumerate(states) if state in REQUEUEABLE_STATES)
+    unfinished = (number for number, state in enumerate(states) if state is not JobState.SUCCEEDED)
+    return next(failed, next(unfinished, len(states) - 1))
+
+
+def _start_of_part(current: int, count: int, size: int) -> int:
+    """The index of the first of `size` jobs to show, so that they include the current one."""
+    return max(min(current - _BEFORE, count - size), 0)
+
+
+def _is_broken(workflow: WorkflowRecord) -> bool:
+    """Whether a repair may find a job to requeue or to revive."""
+    if any(workflow.counts[state] for state in REQUEUEABLE_STATES):
+        return True
+    cancelled = [job for job in workflow.steps.values() if job.state is JobState.CANCELLED]
+    if len(cancelled) < workflow.counts[JobState.CANCELLED]:  # the record lacks some
+        return True
+    return any(CancelCause.parse(job.terminal_cause).is_revivable for job in cancelled)
 
 
 def _state_of(group: JobGroup) -> JobState:

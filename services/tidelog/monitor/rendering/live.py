@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 
 from tidelog.monitor.connections import Connections
-from tidelog.util.clock import pause, unless_stopped
+from tidelog.util.clock import cancel_and_wait, pause, unless_stopped
 from tidelog_events.errors import TidelogError
 
 _logger = logging.getLogger("tidelog.monitor.live")
@@ -25,6 +25,8 @@ _LAG_SECONDS: Final = 5.0
 """How often it asks the log how far Postgres is behind."""
 IDLE_SECONDS: Final = 10.0
 """Pages are rendered this often even if nothing has changed, because jobs become due as time passes."""
+_SLOW_SECONDS: Final = 4.0
+"""A page that takes longer to render says that it is out of date. A query may take two seconds."""
 _REST_FACTOR: Final = 4
 """If the last two renderings took t seconds or more, the next one begins at least 4 t later, to spare
 Postgres. A single slow one usually means that the process was busy with something else."""
@@ -88,7 +90,14 @@ class Live:
         sent, behind = None, None  # so the lag is sent first: a hidden tab may show an old one
         try:
             while not end.is_set():
-                await self._update(fragment, render, interval)
+                updating = asyncio.create_task(self._update(fragment, render, interval))
+                try:
+                    if await _is_slow(updating):
+                        yield event("Postgres or the log does not respond.", name="unavailable")
+                        sent = None
+                    await updating
+                finally:
+                    await cancel_and_wait(updating)
                 version, html, error = fragment.version, fragment.html, fragment.error
                 if behind != self._behind:
                     behind = self._behind
@@ -142,6 +151,8 @@ class Live:
         seen: object = None
         asked_at = 0.0
         while True:
+            # If Postgres is frozen, the pages try to render, and so tell their users.
+            alarm = asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._announce_change)
             try:
                 projection = await self._connections.projection()
                 positions = await projection.positions()
@@ -151,12 +162,22 @@ class Live:
                 now: object = positions, self._behind, self._connections.problems()
             except TidelogError as error:
                 now = type(error)
+            finally:
+                alarm.cancel()
             if now != seen:
                 seen = now
-                self._version += 1
-                self._changed.set()
-                self._changed = asyncio.Event()
+                self._announce_change()
             await asyncio.sleep(POLL_SECONDS)
+
+    def _announce_change(self) -> None:
+        self._version += 1
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+
+async def _is_slow(task: asyncio.Task[None]) -> bool:
+    done, _ = await asyncio.wait([task], timeout=_SLOW_SECONDS)
+    return not done
 
 
 def event(data: str, *, name: str | None = None) -> bytes:

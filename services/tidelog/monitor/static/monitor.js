@@ -171,6 +171,28 @@ document.addEventListener("click", event => {
   if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
 });
 
+// Pasted names often end with a blank. A value that the page itself has filled in stays exact.
+document.addEventListener("submit", event => {
+  if (!event.target.matches(".filters")) return;
+  for (const field of event.target.querySelectorAll("input")) {
+    if (field.value !== field.defaultValue) field.value = field.value.trim();
+  }
+});
+
+// An answer must not stay below another question.
+const simulation = document.getElementById("what-if-answer");
+for (const [name, text] of [["input", ""], ["htmx:before:request", ""], ["htmx:error", "The monitor did not answer. Try again."]]) {
+  simulation?.closest("section").addEventListener(name, () => simulation.textContent = text);
+}
+
+// A graph opens at its failure, or at the first job that has not succeeded.
+const current = document.querySelector(".graph .is-current");
+if (current) {
+  const graph = current.closest(".graph");
+  const [node, frame] = [current, graph].map(element => element.getBoundingClientRect());
+  graph.scrollBy(node.x - frame.x - (frame.width - node.width) / 2, node.y - frame.y - (frame.height - node.height) / 2);
+}
+
 // A form with `data-confirm` asks first. The answer sends the form as it was then, whatever live updates do meanwhile.
 document.addEventListener("submit", event => {
   const {target: form, submitter} = event;
