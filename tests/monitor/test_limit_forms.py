@@ -36,6 +36,7 @@ def test_a_limit_is_stored_as_typed_or_refused_with_the_cause(site: Site, tab: P
     for text, shown, rate in (
         ("100/min", "100/min", [100, 60, 100]),
         ("20/10s", "20/10s", [20, 10, 20]),
+        ("3 / .5s", "3/0.5s", [3, 0.5, 3]),
         ("1/1234567s", "1/1234567s", [1, 1_234_567, 1]),
         ("9/30d --burst 2", "9/30d burst 2", [9, 2_592_000, 2]),
         ("None", "none", [None, None, None]),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.responses import Response
@@ -16,7 +15,7 @@ from tidelog.monitor.security.access import Scope
 from tidelog_events import commands
 from tidelog_events.fields import InvalidValue, read_fields
 from tidelog_events.limits import LimitName, Limits, LimitValue, Rate
-from tidelog_events.spellings import parse_rate
+from tidelog_events.spellings import rate_fields
 from tidelog_events.wire import to_wire
 from tidelog_projections.read import queues
 
@@ -38,8 +37,6 @@ _COMMANDS: Final[dict[LimitName, type[commands.Command]]] = {
     LimitName.FAIR: commands.SetFairness,
 }
 _RATES: Final = (LimitName.RATE, LimitName.KEY_RATE)
-_BURST: Final = re.compile(r" (?:--)?burst[ =]")
-"""Separates a rate from its burst, in the spelling of `App.queue` or of the command line."""
 _MAX_QUOTED: Final = 50
 
 
@@ -112,13 +109,8 @@ def _parse(name: LimitName, text: str, burst: str) -> Json:
         return None
     if name not in _RATES:
         return int(text)
-    rate, *typed_burst = _BURST.split(text, maxsplit=1)
-    limit, window = parse_rate(rate)
-    return {
-        "limit": limit,
-        "window_seconds": window,
-        "burst": int(typed_burst[0] if typed_burst else burst or limit),
-    }
+    rate = text.replace(" --burst ", " burst ")
+    return rate_fields(f"{rate} burst {burst}" if burst and " burst " not in rate else rate)
 
 
 def _command_fields(value: LimitValue) -> dict[str, Json]:
