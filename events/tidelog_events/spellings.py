@@ -115,10 +115,10 @@ def parse_time_or_duration(text: str, now: Instant, *, ago: bool = False) -> Ins
 
 def parse_rate(text: str) -> tuple[int, float]:
     """The limit and the seconds of `100/min` or `100/5m`. Raises `ValueError`."""
-    number, _, window = text.partition("/")
+    number, _, window = map(str.strip, text.partition("/"))
     if not number.isdecimal() or not window[-1:].isalpha():
         raise ValueError("must be a rate such as 100/min or 20/10s")
-    return int(number), parse_duration(window if window[0].isdigit() else f"1{window}")
+    return int(number), parse_duration(f"1{window}" if window[0].isalpha() else window)
 
 
 def rate_fields(text: object) -> dict[str, Json]:
