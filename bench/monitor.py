@@ -45,6 +45,7 @@ from tidelog_projections.read import (
 from tidelog_projections.read.audit import AuditFilter
 from tidelog_projections.read.diagnostics import diagnose
 from tidelog_projections.read.jobs import JobFilter, JobTab
+from tidelog_projections.read.keys import busiest_keys
 from tidelog_projections.read.search import search
 from tidelog_projections.tables import failures, schedules, statistics, workers, workflows
 from tidelog_projections.tables.failures import FailureState
@@ -167,6 +168,7 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
     "queues": queues.loads,
     "queues: busiest": queues.busiest,
     "queues: demand": lambda connection, now: queues.startable(connection, _MAIL, now, 1),
+    "queues: keys": lambda connection, now: busiest_keys(connection, _MAIL, now, limit=20, is_sample=True),
     "schedules": lambda connection, _: schedules.page(connection, ScheduleFilter()),
     "schedules: search": lambda connection, _: schedules.page(connection, ScheduleFilter(search="e-499")),
     "workers": lambda connection, _: workers.workers(connection),

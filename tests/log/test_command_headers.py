@@ -25,8 +25,12 @@ UNSTARTED = lease("q/c", outcome="Returned", unstarted=True)
             report("w", success("q/a"), success("q/b"), lease("q/c", outcome="Returned")),
             {"outcomes": [success("q/a"), success("q/b", waited=0.012345), UNSTARTED]},
         ),
+        (
+            report("w", lease("q/c", outcome="Returned")),
+            {"outcomes": [lease("q/c", outcome="Returned", pause_key=True)]},
+        ),
     ],
-    ids=["record_step", "poll_steps", "claim", "report"],
+    ids=["record_step", "poll_steps", "claim", "report", "pause_key"],
 )
 def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
     command = parse_command(read_object(orjson.dumps(old | new)))

@@ -20,7 +20,7 @@ from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 
-SEEDS = range(75, 123)
+SEEDS = range(94, 142)
 FIXED = sorted(PLANS.glob("*.json"))
 """Shrunk runs that once found a defect of the product or of a check, each named after it."""
 

@@ -141,10 +141,7 @@ class KeyList(NamedTuple):
     total: int
 
 
-_JOBS: Final = (
-    "SELECT job_id, concurrency_key, state_ordinal, at FROM tidelog.jobs j WHERE queue = $1"
-    " AND concurrency_key = coalesce($3, concurrency_key) AND "
-)
+_JOBS: Final = "SELECT job_id, concurrency_key, state_ordinal, at FROM tidelog.jobs j WHERE queue = $1 AND "
 _ALL_JOBS: Final = f"{_JOBS}({_SCHEDULED} OR {_AWAITING} OR {_LEASED})"
 _SAMPLED_JOBS: Final = " UNION ".join(
     f"({_JOBS}{which} ORDER BY at {order} LIMIT {SAMPLE})"
@@ -159,7 +156,7 @@ FROM (
         count(*) FILTER (WHERE NOT {_LEASED}) AS waiting,
         count(*) FILTER (WHERE {_SCHEDULED} AND at <= $2) AS due,
         min(at) FILTER (WHERE {_SCHEDULED} AND at <= $2) AS oldest_due, false AS is_paused
-    FROM ({{jobs}}) AS j GROUP BY 1
+    FROM ({{jobs}}) AS j WHERE concurrency_key = coalesce($3, concurrency_key) GROUP BY 1
     UNION ALL
     SELECT concurrency_key, 0, 0, 0, NULL, paused_at IS NOT NULL FROM tidelog.key_controls k
     WHERE {_applies_to("$1")} AND concurrency_key = coalesce($3, concurrency_key)

@@ -1,7 +1,7 @@
 """The headers of a record of `commands` that engines heed (docs/contract/commands.md#headers).
 
-An engine refuses a field that it does not know, but ignores such a header. So the fields that every worker
-sends, and that engines of 0.11.0 lack, travel in a header. That needs no negotiation, and holds even if such
+An engine refuses a field that it does not know, but ignores such a header. So the fields that workers
+send, and that engines of 0.11.0 lack, travel in a header. That needs no negotiation, and holds even if such
 an engine takes over while the command is in the log.
 """
 
@@ -55,14 +55,14 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
 
 def _new_fields_of(row: Outcome) -> dict[str, object]:
     new: dict[str, object] = {"waited": row.waited} if row.waited else {}
-    if type(row) is ReturnedOutcome and row.unstarted:
-        new["unstarted"] = True
+    if type(row) is ReturnedOutcome:
+        new |= {name: True for name in ("unstarted", "pause_key") if getattr(row, name)}
     return new
 
 
 def _without_new_fields(row: Outcome) -> Outcome:
     if type(row) is ReturnedOutcome:
-        return replace(row, waited=_DEFAULTS["waited"], unstarted=False)
+        return replace(row, waited=_DEFAULTS["waited"], unstarted=False, pause_key=False)
     return replace(row, waited=_DEFAULTS["waited"])
 
 

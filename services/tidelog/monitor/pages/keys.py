@@ -62,7 +62,7 @@ class KeyTable(NamedTuple):
 async def key_table(page: Page, load: QueueLoad, now: Instant) -> KeyTable:
     """The busiest keys of a queue, or the one in the query parameter `key`."""
     chosen = page.request.query_params.get("key") or None
-    is_sample = any(load.depths[state] > 2 * SAMPLE for state in _UNFINISHED)
+    is_sample = chosen is None and any(load.depths[state] > 2 * SAMPLE for state in _UNFINISHED)
     projection = await page.connections.projection()
     found, total = await projection.read(
         keys.busiest_keys, load.settings.queue, now, limit=_MAX_KEYS, key=chosen, is_sample=is_sample
