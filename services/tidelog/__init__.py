@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from tidelog.client.lists.bulk_actions import BulkResult
     from tidelog.client.lists.job_query import JobList
     from tidelog.client.sync import SyncClient
+    from tidelog.explain.past.answers import HistoryIncomplete, KeyUsage, PastJob
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext, current_job
@@ -118,6 +119,7 @@ __all__ = [
     "Duplicate",
     "Emitted",
     "GiveUp",
+    "HistoryIncomplete",
     "Instant",
     "InvalidArguments",
     "InvalidCommand",
@@ -138,6 +140,7 @@ __all__ = [
     "JobSummary",
     "JobTransition",
     "JobType",
+    "KeyUsage",
     "NewJob",
     "NoProjection",
     "NotCancellable",
@@ -152,6 +155,7 @@ __all__ = [
     "NotSkippable",
     "ObserverContext",
     "OutputRecord",
+    "PastJob",
     "PayloadTooLarge",
     "ProcessHealth",
     "ProjectionBehind",
@@ -230,6 +234,7 @@ _PUBLIC_MODULES = (
     "tidelog.observer.errors",
     "tidelog.util.redaction",
     "tidelog.settings",
+    "tidelog.explain.past.answers",
     "tidelog.explain.why.answer",
     "tidelog.explain.why.timeline",
     "tidelog.handler.context",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from operator import call
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.logs import json_handler
@@ -53,13 +54,17 @@ def print_line(text: str) -> None:
 
 def print_json(value: object) -> None:
     """Print a JSON document on one line of standard output. A pipe gets payloads byte for byte."""
+    print_json_lines([value])
+
+
+def print_json_lines(values: Iterable[object]) -> None:
+    """Print a line for each value, as `print_json` does."""
     from tidelog_events.wire import encode
 
-    document = encode(value)
-    if sys.stdout.isatty():
-        document = escape_json(document.decode()).encode()
+    documents = map(encode, values)
+    lines = (escape_json(each.decode()).encode() for each in documents) if sys.stdout.isatty() else documents
     sys.stdout.flush()
-    sys.stdout.buffer.write(document + b"\n")
+    sys.stdout.buffer.write(b"".join(line + b"\n" for line in lines))
     sys.stdout.buffer.flush()
 
 
@@ -85,6 +90,25 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, right:
     for row in rows:
         table.add_row(*(Text(escape(cell)) for cell in row))
     console().print(table)
+
+
+class LongTable:
+    """A table that is printed in parts, since it may not fit into memory. Later parts may widen a column."""
+
+    def __init__(self, columns: Sequence[str], *, right: Sequence[str] = ()) -> None:
+        self._heading = [list(columns)]
+        self._widths = [0] * len(columns)
+        self._aligners = [str.rjust if column in right else str.ljust for column in columns]
+
+    def print(self, rows: Iterable[Sequence[str]]) -> None:
+        """Print the next rows, and before the first ones the names of the columns."""
+        lines = self._heading + [list(map(escape, row)) for row in rows]
+        self._heading = []
+        for index, cells in enumerate(zip(*lines, strict=True)):
+            self._widths[index] = max(self._widths[index], *map(len, cells))
+        for line in lines:
+            padded = map(call, self._aligners, line, self._widths, strict=True)
+            sys.stdout.write("  ".join(padded).rstrip() + "\n")
 
 
 def print_record(record: JobRecord | ScheduleRecord, more: Mapping[str, str] | None = None) -> None:

@@ -81,12 +81,24 @@ _FILTERS: Final = {
         "until", "Like --since, but before this time.", "TIME", partial(parse_time, "--until", ago=True)
     ),
 }
+_PERIOD_FILTERS: Final = {
+    "since": _FILTERS["since"]._replace(
+        help="Start of the period: 2026-01-31T09:00:00Z, 2026-01-31 (in UTC), or 7d for seven days ago."
+    ),
+    "until": _FILTERS["until"]._replace(help="End of the period. Default: now."),
+    **{name: _FILTERS[name] for name in ("queue", "tag", "any_tag")},
+}
 
 
-def with_filters(command: CommandT) -> CommandT:
+def with_period_filters(command: CommandT) -> CommandT:
+    """As `with_filters`, for a command that reads a period from the log."""
+    return with_filters(command, _PERIOD_FILTERS)
+
+
+def with_filters(command: CommandT, filters: Mapping[str, _Filter] = _FILTERS) -> CommandT:
     """Give a command the filters, before its keyword-only options. It receives them in its `**` parameter."""
     *own, _ = inspect.signature(command, eval_str=True).parameters.values()
-    for name, row in _FILTERS.items():
+    for name, row in filters.items():
         option = typer.Option(_flag(name), metavar=row.metavar, help=row.help, rich_help_panel="Filters")
         hint = Annotated[row.hint, option]  # type: ignore[name-defined]
         own.append(
@@ -100,7 +112,7 @@ def given_filters(options: Mapping[str, Any], *, changes_jobs: bool = False) -> 
     """The filters that were given, as arguments of `Client.jobs`. With `changes_jobs`, none may be empty."""
     given = {}
     for name, row in _FILTERS.items():
-        text = options[name]
+        text = options.get(name)
         if row.parse is None and (text == "" or (isinstance(text, list) and "" in text)):
             problem = f"{_flag(name)} is empty, perhaps because a shell variable is not set."
             if changes_jobs:

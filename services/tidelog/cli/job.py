@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -21,7 +21,8 @@ from tidelog.cli.console import (
     truncate,
 )
 from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
-from tidelog.cli.exits import CommandFailed, ExitCode
+from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
+from tidelog.cli.filters import given_filters, with_period_filters
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.util.formatting import AFTER_CALL, due_after_call, first_few
@@ -182,28 +183,60 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
             print_line(f"{part.duration:>13}  {part.phrase}")
 
 
+@with_period_filters
 async def history(
-    job_id: JobIdArgument,
+    job_id: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.", show_default=False)
+    ] = None,
     from_log: Annotated[
         bool,
         typer.Option(
             "--from-log", help="Search the log, which also has heartbeats and purged jobs. Can be slow."
         ),
     ] = False,
-    as_json: JsonOption = False,
+    key: Annotated[
+        str | None, typer.Option(help="Only jobs with this concurrency key.", rich_help_panel="Filters")
+    ] = None,
+    by_key: Annotated[
+        bool, typer.Option("--by-key", help="Print the totals of each concurrency key instead of the jobs.")
+    ] = False,
+    *,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON document, or for a period one for each row.")
+    ] = False,
+    **options: Any,
 ) -> None:
-    """Show what happened to a job.
+    """Show what happened to a job, or to the jobs of a period.
 
-    Prints the last 64 transitions, or with --from-log all events.
+    With an id, it prints the last 64 transitions, or with --from-log all events. With --since instead, it
+    reads from the log the jobs whose state changed in that period, even if they were purged.
     """
     from tidelog.client.building.checking import check_job_id
 
+    if job_id is None:
+        await _history_of_period(key, options, by_key=by_key, as_json=as_json)
+        return
+    if by_key or any(value is not None for value in (key, *options.values())):
+        raise UsageError("Give either the id of a job, or a period with --since and its filters, not both.")
     settings = read_settings()
     valid_id = check_job_id(job_id)
     if from_log:
         await _history_from_log(settings, valid_id, as_json=as_json)
     else:
         await _history_from_postgres(settings, valid_id, as_json=as_json)
+
+
+async def _history_of_period(
+    key: str | None, options: Mapping[str, Any], *, by_key: bool, as_json: bool
+) -> None:
+    from tidelog.cli.past import print_past
+    from tidelog.client.methods.past import past_question
+
+    if options["since"] is None:
+        raise UsageError("Give the id of a job, or the start of a period, for example --since 7d.")
+    filters: Any = given_filters(options)
+    question = past_question(by_key=by_key, concurrency_key=key, **filters)
+    await print_past(read_settings(), question, as_json=as_json)
 
 
 async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: bool) -> None:

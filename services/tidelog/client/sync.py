@@ -32,6 +32,8 @@ _SYNC_RESULTS: Final = {
     "Batch": "SyncBatch",
     "JobList": "SyncJobList",
     "AsyncIterator[JobRecord]": "Iterator[JobRecord]",
+    "AsyncIterator[PastJob]": "Iterator[PastJob]",
+    "AsyncIterator[KeyUsage]": "Iterator[KeyUsage]",
     "AsyncIterator[Emitted | Withdrawn | JobStatus]": "Iterator[Emitted | Withdrawn | JobStatus]",
 }
 """The return annotations that differ in `help()`."""
@@ -195,6 +197,8 @@ class SyncClient(SyncResults):
     why = without_await(Client.why)
     timeline = without_await(Client.timeline)
     jobs = without_await(Client.jobs)
+    past_jobs = without_await(Client.past_jobs)
+    key_usage = without_await(Client.key_usage)
     schedule = without_await(Client.schedule)
     schedules = without_await(Client.schedules)
     start_workflow = without_await(Client.start_workflow)

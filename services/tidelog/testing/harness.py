@@ -397,6 +397,8 @@ class Harness(Assertions):
     wait = _of_client(Client.wait)
     follow = _of_client(Client.follow)
     timeline = _of_client(Client.timeline)
+    past_jobs = _of_client(Client.past_jobs)
+    key_usage = _of_client(Client.key_usage)
     schedule = _of_client(Client.schedule)
     start_workflow = _of_client(Client.start_workflow)
     workflow = _of_client(Client.workflow)
