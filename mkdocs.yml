@@ -201,3 +201,4 @@ nav:
       - adr/0022-leases-follow-the-log.md
       - adr/0023-an-upgrade-can-be-taken-back.md
       - adr/0024-the-log-confirms.md
+      - adr/0025-a-queue-has-its-own-retention.md

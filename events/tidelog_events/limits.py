@@ -47,7 +47,7 @@ LimitValue: TypeAlias = int | Rate | bool | None
 
 
 class LimitName(StrEnum):
-    """A field of `Limits`."""
+    """A field of `Limits` that an operator can override."""
 
     LIMIT = "limit"
     KEY_LIMIT = "key_limit"
@@ -57,13 +57,17 @@ class LimitName(StrEnum):
 
 
 class Limits(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The limits of a queue, those for each concurrency key, and whether the keys take turns."""
+    """The limits of a queue, those for each concurrency key, and whether the keys take turns.
+
+    `retention_seconds` is how long the queue keeps its ended jobs. Only a declaration sets it.
+    """
 
     limit: Annotated[int, whole_number(1, bounds.MAX_CONCURRENCY_LIMIT)] | None = None
     key_limit: Annotated[int, whole_number(1, bounds.MAX_CONCURRENCY_LIMIT)] | None = None
     rate: Rate | None = None
     key_rate: Rate | None = None
     fair: bool = False
+    retention_seconds: Annotated[Micros, seconds(positive=True)] | None = None
 
     def value_of(self, name: LimitName) -> LimitValue:
         """The value of one limit."""
@@ -75,13 +79,14 @@ UNLIMITED: Final = Limits()
 
 
 def strictest(declarations: Collection[Limits]) -> Limits:
-    """The limits that satisfy all declarations, whatever their order."""
+    """The limits that satisfy all declarations, whatever their order, and the longest retention."""
     return Limits(
         limit=_lowest(each.limit for each in declarations),
         key_limit=_lowest(each.key_limit for each in declarations),
         rate=_slowest(each.rate for each in declarations),
         key_rate=_slowest(each.key_rate for each in declarations),
         fair=any(each.fair for each in declarations),
+        retention_seconds=max(filter(None, (each.retention_seconds for each in declarations)), default=None),
     )
 
 

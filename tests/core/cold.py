@@ -29,7 +29,7 @@ class _Entries(dict):
     def members(self, *_):
         return []
 
-    take_purges = members
+    begin_scans = take_purges = members
 
 
 @contextmanager

@@ -113,7 +113,7 @@ class RepairChecker:
         if isinstance(event, StepRecorded) and StepMark.RACE in (event.marks or ()):
             ties.has_won_race |= StepMark.RAISED not in event.marks
         if isinstance(event, JobTransition) and event.state.is_terminal:
-            self._see_end(ties, event)
+            self._see_end(ties, event, own_end)
         until = inf if job.record.order_position is not None else own_end
         if ties.until == inf and until < inf:
             ties.reach = max(ties.reach, event.at + max(self._retention.dead_lettered // 14, SECOND))
@@ -127,10 +127,10 @@ class RepairChecker:
     def _find(self, job_ids):
         return [self._ties[job_id] for job_id in job_ids if job_id in self._ties]
 
-    def _see_end(self, ties, event):
+    def _see_end(self, ties, event, own_end):
         if event.state is JobState.SUCCEEDED:
             return
-        claims = self._claims_of(ties, event)
+        claims = self._claims_of(ties, event, own_end)
         ties.ends.append(claims)
         if event.state is JobState.CANCELLED:
             ties.own_claim = len(ties.claims)
@@ -147,10 +147,12 @@ class RepairChecker:
             is_racing = ties.is_requeued and parent.job.record.partition != event.partition
             parent.claims.append(claims | NO_CLAIM if is_racing else claims)
 
-    def _claims_of(self, ties, event):
+    def _claims_of(self, ties, event, own_end):
         """The failure that an end stands for."""
         if event.state in REQUEUEABLE_STATES:
-            return frozenset({Claim(ties, event.state, event.at)})
+            # It counts as later if its queue has a longer retention time.
+            at = event.at if own_end == inf else max(event.at, own_end - self._retention.of(event.state))
+            return frozenset({Claim(ties, event.state, at)})
         if event.terminal_cause.startswith("member-failure:"):
             return frozenset(claim and claim._replace(at=event.at) for claim in ties.member_claims)
         if not event.terminal_cause.startswith("parent-failure:"):

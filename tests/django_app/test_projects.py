@@ -82,7 +82,7 @@ def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
     project.variables["SHOP_DRIVER"] = "psycopg2"
     printed = project.run("python manage.py test orders --parallel 2 --noinput")
-    assert "Found 56 test(s)" in printed
+    assert "Found 57 test(s)" in printed
     assert "Destroying test database for alias 'default'" in printed
 
 

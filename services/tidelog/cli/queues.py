@@ -19,9 +19,10 @@ from tidelog.cli.options import (
     duration_option,
 )
 from tidelog.runtime.connections import open_client, open_log, open_projection
+from tidelog.util.formatting import seconds
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import from_seconds
+from tidelog_events.instants import SECOND, from_seconds
 from tidelog_events.limits import LimitName, LimitValue, Rate
 from tidelog_events.spellings import parse_rate
 
@@ -70,6 +71,10 @@ async def queues(as_json: JsonOption = False) -> None:
         for load in loads
         for text in limit_texts(load.settings)
     ]
+    for load in loads:
+        if (retention := load.settings.declared.retention_seconds) is not None:
+            kept = seconds(retention / SECOND)
+            limits.append((load.settings.queue, "retention", kept, kept, ""))
     if limits:
         console().print()
         print_table(("queue", "limit", "in effect", "declared", "to end the override"), limits)

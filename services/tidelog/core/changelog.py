@@ -443,6 +443,7 @@ def _decode(cls: type[MessageT], what: str, raw: bytes) -> MessageT:
 
 def _rebuild_indexes(state: PartitionState) -> None:
     state.jobs.purged.reindex()
+    state.retained.begin_scans()
     state.keys.reindex()
     jobs = sorted(state.jobs.values(), key=lambda job: job.enqueue_sequence)
     state.order_lines.restore(jobs)

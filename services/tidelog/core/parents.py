@@ -95,7 +95,7 @@ def _tell_of_end(decision: Deciding, job: Job, failure: Keeper | None) -> None:
     """Tell the partitions of a job's parents that it has ended. A join passes on why it is kept itself."""
     if job.pending_number is None:
         return
-    if failure is None and job.wire_name == JOIN_WIRE_NAME:
+    if failure is None and job.wire_name == JOIN_WIRE_NAME and job.promised_until is None:
         failure = job.kept_for
     for parent_id in _remote_parents(decision, job):
         fields = decision.dependency_fields(job.job_id, job.pending_number, parent_id)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import timedelta
 from difflib import get_close_matches
 from typing import Final
 
@@ -13,12 +15,14 @@ from tidelog_events.fields import QUEUE, InvalidValue, read_fields
 from tidelog_events.identity import QueueName
 from tidelog_events.jsontext import Json
 from tidelog_events.limits import UNLIMITED, LimitName, Limits
-from tidelog_events.spellings import rate_fields
+from tidelog_events.spellings import parse_duration, rate_fields
 
 _logger: Final = logging.getLogger("tidelog.worker")
 
 _SIMILAR: Final = 0.75
 """`mial` resembles `mail`, but `mail-bulk` does not."""
+_FIELDS: Final = {**{name.value: name.value for name in LimitName}, "retention": "retention_seconds"}
+"""The field of `Limits` for each option."""
 
 
 class LimitRegistry:
@@ -35,7 +39,12 @@ class LimitRegistry:
         """
         name, limits = _read_declaration(queue, options)
         present = self._limits.setdefault(name, limits)
-        if differing := [each for each in LimitName if present.value_of(each) != limits.value_of(each)]:
+        if present != limits:
+            differing = [
+                option
+                for option, field in _FIELDS.items()
+                if getattr(present, field) != getattr(limits, field)
+            ]
             raise DefinitionError(
                 f"The queue {name!r} is declared twice, and the declarations differ in "
                 f"{', '.join(differing)}. Declare all its limits in one place."
@@ -62,24 +71,37 @@ def _read_declaration(queue: str, options: Mapping[str, object]) -> tuple[QueueN
         name = QUEUE.read(queue)
     except InvalidValue as error:
         raise DefinitionError(f"The queue name {queue!r} {error.message}.") from None
+    refusal = f"The queue {queue!r} cannot be declared"
+    if unknown := [option for option in options if option not in _FIELDS]:
+        raise DefinitionError(f"{refusal}: {unknown[0]} is an unknown field. Use {', '.join(_FIELDS)}.")
     try:
-        return name, read_fields(Limits, {key: _read_option(key, value) for key, value in options.items()})
+        fields = {_FIELDS[option]: _read_option(option, value) for option, value in options.items()}
+        return name, read_fields(Limits, fields)
     except InvalidValue as error:
-        option = error.path.removeprefix(".")
-        known = "" if option.partition(".")[0] in LimitName else f". Use {', '.join(LimitName)}"
-        raise DefinitionError(
-            f"The queue {queue!r} cannot be declared: {option} {error.message}{known}."
-        ) from None
+        option = error.path.removeprefix(".").replace("retention_seconds", "retention")
+        raise DefinitionError(f"{refusal}: {option} {error.message}.") from None
 
 
 def _read_option(name: str, value: object) -> Json:
     """An option as a field of `Limits`. A rate is written as `100/min`, or as `100/min burst 10`."""
+    if name == "retention" and value is not None:
+        return _read_retention(value)
     if name not in (LimitName.RATE, LimitName.KEY_RATE) or value is None:
         return value  # type: ignore[return-value]  # `read_fields` refuses what is not JSON
     try:
         return rate_fields(value)
     except ValueError as error:
         raise InvalidValue(str(error), f".{name}") from None
+
+
+def _read_retention(value: object) -> float:
+    """A number without a unit is refused: if it were meant as days, the jobs would be lost within seconds."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, str) and value.rstrip()[-1:].isalpha():
+        with suppress(ValueError):
+            return parse_duration(value)
+    raise InvalidValue(f'is {value!r}; write a duration with a unit, such as "90d" or "1h"', ".retention")
 
 
 def check_queue_names(declared: Mapping[QueueName, Limits], used: Collection[QueueName]) -> None:

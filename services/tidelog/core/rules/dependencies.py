@@ -211,7 +211,7 @@ def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:
         return
     if batch.mode is DependencyMode.ON_SUCCESS and batch.member_failure is not None:
         if batch.failure is not None:  # the member may have failed long ago, but the batch fails only now
-            batch.failure = replace(batch.failure, at=decision.now)
+            batch.failure = replace(batch.failure, at=max(batch.failure.at, decision.now))
         decision.cancel(batch, CancelCause(CancelKind.MEMBER_FAILURE, batch.member_failure))
     elif batch.mode is DependencyMode.ON_FAILURE and not counts.failed:
         decision.cancel(batch, CancelCause(CancelKind.NO_MEMBER_FAILED))

@@ -2,7 +2,8 @@
 
 Each limit has the strictest of its declared values, unless an operator has overridden it. The events
 `concurrency_limit_set` and its like carry the value that is in effect, whatever its origin. `limits_declared`
-only explains it, and a queue that nobody has declared limits for never has that event.
+only explains it, except that it sets the queue's retention time. A queue that nobody has declared anything
+for never has that event.
 """
 
 from __future__ import annotations

@@ -12,18 +12,25 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tidelog.core.state.cold import AnyJob, ColdJob, cooled
 from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, Job, PurgedJobs, Table, id_digest
 from tidelog_events.identity import JobId, QueueName, Sequence
-from tidelog_events.instants import Instant
+from tidelog_events.instants import Instant, Micros
 from tidelog_events.states import LEASED, JobState
 
 _MAX_PURGED: Final = 4_096
 """The most ids in one entry of the changelog."""
 _MAX_RELEASED: Final = 10
 """The most entries that one call of `release` deletes from memory, and from the archive."""
+
+
+class EndScan(NamedTuple):
+    """A pass over the archived jobs that have ended in a state, for those with one retention time."""
+
+    state: JobState
+    retention: Micros
 
 
 class Archive(Protocol):
@@ -38,11 +45,16 @@ class Archive(Protocol):
     def members(self, batch_id: JobId) -> Iterable[Job]:
         """The ended members of this batch, or of an earlier one with its id, that did not succeed at once."""
 
-    def first_ends(self) -> Mapping[JobState, Instant]:
-        """For each terminal state, the earliest end of a job that `take_ended` has not returned yet."""
+    def begin_scans(self, scans: Iterable[EndScan]) -> None:
+        """Replace all scans by these, which begin at the earliest end."""
 
-    def take_ended(self, state: JobState, until: Instant, limit: int) -> list[JobId]:
-        """The next jobs that ended in this state, up to an instant. Returns each job only once."""
+    def first_ends(self) -> Mapping[EndScan, Instant]:
+        """For each scan, the earliest end of a job that it has not passed yet."""
+
+    def take_ended(
+        self, scan: EndScan, until: Instant, limit: int, is_wanted: Callable[[JobId, Instant], bool]
+    ) -> list[JobId]:
+        """Advance a scan up to an instant, or less if it passes many jobs. Returns the wanted ones."""
 
     def count_failed(self) -> Mapping[tuple[QueueName, JobState], int]:
         """The number of DeadLettered and Quarantined jobs of each queue."""

@@ -131,7 +131,7 @@ class PartitionState:
         self.warned: set[tuple[str, str]] = set()
         """The option and the wire name of each warning since the takeover."""
         self.dirty = DirtyJobs(self.jobs)
-        self.retained = RetainedJobs(self.jobs, self.retention, self.remote_by_parent)
+        self.retained = RetainedJobs(self.jobs, self.retention, self.settings, self.remote_by_parent)
         self.schedule_index = ScheduleIndex()
         self.lease_timers: Timers[tuple[Sequence, JobId]] = Timers()
         self.extra_timers: Timers[tuple[QueueName, ClaimKey]] = Timers()

@@ -1,23 +1,29 @@
-"""How long ended jobs are kept, and which of them to purge now (docs/contract/jobs.md)."""
+"""How long ended jobs are kept, and which of them to purge now (docs/contract/jobs.md).
+
+A queue may declare its own retention time, which its settings hold. An engine of 0.11.0 ignores that time,
+and may drop it. So a job whose time is longer than the engine's also gets a *promise*: a keeper that names
+no real job, which both releases honour (docs/adr/0025).
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from tidelog.core.keeper import Keeper
-from tidelog.core.state.archive import JobTable
+from tidelog.core.state.archive import EndScan, JobTable
 from tidelog.core.state.cold import AnyJob
-from tidelog.core.state.entities import HeapEntry, Job
-from tidelog_events.identity import JobId
+from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
+from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
 from tidelog_events.instants import SECOND, Instant, Micros
-from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, JobState
+from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, TERMINAL_STATES, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 _DAY: Final = 24 * 3_600 * SECOND
@@ -77,7 +83,8 @@ class RetainedJobs:
 
     Args:
         jobs: the jobs of the partition.
-        retention: the retention times.
+        retention: the retention times of the engine.
+        settings: those of the queues, which may have their own retention time.
         remote_parents: the jobs that have dependents in other partitions.
 
     Attributes:
@@ -92,11 +99,19 @@ class RetainedJobs:
         "_released_members",
         "_remote_parents",
         "_retention",
+        "_settings",
         "_timers",
         "references",
     )
 
-    def __init__(self, jobs: JobTable, retention: Retention, remote_parents: Container[JobId]) -> None:
+    def __init__(
+        self,
+        jobs: JobTable,
+        retention: Retention,
+        settings: Mapping[QueueName, QueueSettings],
+        remote_parents: Container[JobId],
+    ) -> None:
+        self._settings = settings
         self._jobs = jobs
         self._retention = retention
         self._remote_parents = remote_parents
@@ -112,6 +127,60 @@ class RetainedJobs:
         self._released_members: deque[JobId] = deque()
         """The kept members of batches that have ended or were purged. There may be a million, so they are
         purged in parts."""
+        self.begin_scans()
+
+    # Retention times
+
+    def _time_for(self, queue: QueueName, state: JobState, ended: Instant) -> Micros:
+        """The retention time of a job. That of its queue never shortens a failure's, or an older job's."""
+        default = self._retention.of(state)
+        settings = self._settings.get(queue)
+        if settings is None or settings.retention_since is None:
+            return default
+        own = settings.declared.retention_seconds or default
+        if ended < settings.retention_since:
+            return max(own, default, settings.earlier_retention or default)
+        return max(own, default) if state in REQUEUEABLE_STATES else own
+
+    def _has_time_of(self, scan: EndScan, job_id: JobId, ended: Instant) -> bool:
+        return self._time_for(queue_of(job_id), scan.state, ended) == scan.retention
+
+    def begin_scans(self) -> None:
+        """Let the archive scan its ended jobs once for each retention time that they can have."""
+        if self._jobs.archive is None:
+            return
+        pairs = (
+            (each.declared.retention_seconds, each.earlier_retention) for each in self._settings.values()
+        )
+        own = set(filter(None, chain.from_iterable(pairs)))
+        scans: set[EndScan] = set()
+        for state in TERMINAL_STATES:
+            default = self._retention.of(state)
+            shortest = default if state in REQUEUEABLE_STATES else Micros(0)
+            scans.update(EndScan(state, max(time, shortest)) for time in (default, *own))
+        self._jobs.archive.begin_scans(sorted(scans))
+
+    def retime(self, queue: QueueName) -> None:
+        """Set the timers of a queue's ended jobs anew, because its retention time has changed."""
+        self.begin_scans()
+        for job in self._jobs.values():
+            if job.queue == queue and job.state.is_terminal:
+                whole = self._jobs.peek(job)
+                if (end := self.retained_until(whole)) is not None:
+                    self.add_timer(whole, end)
+
+    def promise(self, job: Job, ended: Instant) -> None:
+        """Record in a job that has just ended how long its queue keeps it, if the engine would not."""
+        time = self._time_for(job.queue, job.state, ended)
+        if time > self._retention.of(job.state) and (job.kept_for is None or job.promised_until):
+            end = Instant(ended + time)
+            job.kept_for = Keeper(job_id=job.job_id, sequence=NO_SEQUENCE, state=job.state, at=end)
+
+    def is_purged_early(self, job: Job, now: Instant) -> bool:
+        """Whether only the retention time of its queue lets a job be purged by now."""
+        if job.purge_requested or job.terminal_at is None:
+            return False
+        return now < job.terminal_at + self._retention.of(job.state)
 
     # Parents
 
@@ -196,14 +265,19 @@ class RetainedJobs:
         job = self._jobs.peek(job)
         if job.state is JobState.CANCELLED:
             return job.failure if job.is_revivable else None
-        at = job.terminal_at or job.updated_at
-        return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=at)
+        return self._ended_keeper(job, job.terminal_at or job.updated_at)
 
     def as_keeper(self, job: Job, now: Instant) -> Keeper:
         """A job as it is now, for another one that asks whether it is still needed."""
         if job.terminal_at is None or job.stops_order or self.retained_until(job) is None:
             return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=None, at=now)
-        return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=job.terminal_at)
+        return self._ended_keeper(job, job.terminal_at)
+
+    def _ended_keeper(self, job: Job, ended: Instant) -> Keeper:
+        """Other partitions do not know the job's queue, so a later `at` stands for its longer retention."""
+        longer_by = max(self._time_for(job.queue, job.state, ended) - self._retention.of(job.state), 0)
+        at = Instant(ended + longer_by)
+        return Keeper(job_id=job.job_id, sequence=job.enqueue_sequence, state=job.state, at=at)
 
     def keeper_of(self, job: Job) -> Keeper | None:
         """The keeper that has a say in the purge of a job, or None.
@@ -214,7 +288,8 @@ class RetainedJobs:
             return None
         if job.purge_requested:
             return None
-        keepers = filter(None, (job.kept_for, job.failure if job.is_revivable else None))
+        kept_for = None if job.promised_until else job.kept_for
+        keepers = filter(None, (kept_for, job.failure if job.is_revivable else None))
         return max(keepers, key=self._retention.end_of, default=None)
 
     def keep(self, job: Job, keeper: Keeper, now: Instant) -> bool:
@@ -223,6 +298,8 @@ class RetainedJobs:
         A further keeper lasts a little longer, or each failure in a storm would rewrite their common parent.
         """
         end_of = self._retention.end_of
+        if job.promised_until:
+            job.kept_for = None  # a failure may outlast any retention time
         if job.kept_for is not None and end_of(job.kept_for) >= end_of(keeper):
             return False
         end = self.retained_until(job)
@@ -233,10 +310,10 @@ class RetainedJobs:
         return True
 
     def _kept_until(self, job: Job, now: Instant) -> Instant | None:
-        """When the time of a job's keeper is over. None if it has no keeper, or that time is over now."""
-        if (keeper := self.keeper_of(job)) is None:
-            return None
-        end = self._retention.end_of(keeper)
+        """When the times of a job's keeper and of its promise are over. None if they are over now."""
+        end = Instant(0) if job.purge_requested else job.promised_until or Instant(0)
+        if (keeper := self.keeper_of(job)) is not None:
+            end = max(end, self._retention.end_of(keeper))
         return end if end > now else None
 
     # Timers
@@ -258,7 +335,7 @@ class RetainedJobs:
             return job.terminal_at
         if job.journal is not None and job.state in REQUEUEABLE_STATES and job.undos.are_unfinished:
             return None
-        return Instant(job.terminal_at + self._retention.of(job.state))
+        return Instant(job.terminal_at + self._time_for(job.queue, job.state, job.terminal_at))
 
     def add_timer(self, job: Job, due: Instant) -> None:
         """Check at that instant whether an ended job can be purged."""
@@ -304,10 +381,10 @@ class RetainedJobs:
         """Set the timers of the archived jobs whose retention time is over."""
         if self._jobs.archive is None:
             return
-        for state, first in self._jobs.archive.first_ends().items():
-            until = Instant(now - self._retention.of(state))
+        for scan, first in self._jobs.archive.first_ends().items():
+            until = Instant(now - scan.retention)
             if first <= until:
-                job_ids = self._jobs.archive.take_ended(state, until, limit)
+                job_ids = self._jobs.archive.take_ended(scan, until, limit, partial(self._has_time_of, scan))
                 limit -= len(job_ids)
                 for job_id in job_ids:
                     job = self._jobs.load(job_id)
@@ -323,8 +400,7 @@ class RetainedJobs:
         if self._kept_timers:
             yield self._kept_timers[0][0]
         if self._jobs.archive is not None:
-            for state, ended in self._jobs.archive.first_ends().items():
-                retention = self._retention.of(state)
+            for (_, retention), ended in self._jobs.archive.first_ends().items():
                 yield Instant(ended + retention + retention // _PURGE_DELAY)
 
     def evict(self, saved: Iterable[JobId], now: Instant, dirty: Container[JobId]) -> None:

@@ -24,7 +24,7 @@ import shutil
 import struct
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -41,6 +41,7 @@ from tidelog.core.changelog import (
     decode_job,
     is_job_key,
 )
+from tidelog.core.state.archive import EndScan
 from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
 from tidelog.core.state.partition import PartitionState
@@ -75,6 +76,8 @@ _MAX_UNSAVED_BYTES: Final = 32 * 1024 * 1024
 _SLICE: Final = 25
 """How many entries are written at once. The event loop waits for one slice after each of its system calls,
 because this thread then has the interpreter lock."""
+_MAX_PASSED: Final = 2_000
+"""How many jobs with other retention times a scan passes at once. Commands wait meanwhile."""
 _FOLDERS: Final = 8
 """Engines that share a disk each use a folder of their own for a partition."""
 _REFRESH_SECONDS: Final = 300.0
@@ -132,8 +135,9 @@ class Store:
         self._folder = folder
         self._db = _open_database(folder)
         self._is_temporary = self._is_damaged = False
-        self._first_ends: dict[JobState, Instant] = {}
-        self._taken = dict.fromkeys(_STATES, b"")
+        self._first_ends: dict[EndScan, Instant] = {}
+        self._scans: dict[EndScan, bytes] = {}
+        """The key at which each scan continues."""
         self._taken_purges = ""
         self._begun = self._committed = 0  # transactions
         self._in_flight: dict[str, bytes | None] = {}
@@ -151,7 +155,6 @@ class Store:
             raw = self._get(_CHECKPOINT_KEY)
             if raw is not None:
                 self.checkpoint = msgspec.json.decode(raw, type=StoreCheckpoint)
-            self._find_first_ends()
         except Exception:
             self._db.close()  # releases the lock
             raise
@@ -356,17 +359,25 @@ class Store:
                 if self.is_saved(job.job_id):
                     yield job
 
-    def first_ends(self) -> Mapping[JobState, Instant]:
+    def begin_scans(self, scans: Iterable[EndScan]) -> None:
+        self._scans = dict.fromkeys(scans, b"")
+        self._find_first_ends()
+
+    def first_ends(self) -> Mapping[EndScan, Instant]:
         return self._first_ends
 
-    def take_ended(self, state: JobState, until: Instant, limit: int) -> list[JobId]:
-        prefix = b"e" + _STATE_NUMBERS[state]
+    def take_ended(
+        self, scan: EndScan, until: Instant, limit: int, is_wanted: Callable[[JobId, Instant], bool]
+    ) -> list[JobId]:
+        prefix = b"e" + _STATE_NUMBERS[scan.state]
         found: list[JobId] = []
-        for key, job_id in self._scan(prefix, self._taken[state]):
-            if len(found) == limit or _TIME.unpack_from(key, len(prefix))[0] > until:
+        for number, (key, value) in enumerate(self._scan(prefix, self._scans[scan])):
+            (ended,) = _TIME.unpack_from(key, len(prefix))
+            if len(found) == limit or ended > until or number - len(found) == _MAX_PASSED:
                 break
-            self._taken[state] = key + b"\0"
-            found.append(JobId(job_id.decode()))
+            self._scans[scan] = key + b"\0"
+            if is_wanted(job_id := JobId(value.decode()), ended):
+                found.append(job_id)
         self._find_first_ends()
         return found
 
@@ -436,12 +447,14 @@ class Store:
             entries.status()  # raises if a block was damaged
 
     def _find_first_ends(self) -> None:
-        ends: dict[JobState, Instant] = {}
-        for state, number in _STATE_NUMBERS.items():
-            for key, _ in self._scan(b"e" + number, self._taken[state]):
-                ends[state] = Instant(_TIME.unpack_from(key, 2)[0])
+        scans = self._scans
+        ends: dict[EndScan, Instant] = {}
+        for scan, start in scans.items():
+            for key, _ in self._scan(b"e" + _STATE_NUMBERS[scan.state], start):
+                ends[scan] = Instant(_TIME.unpack_from(key, 2)[0])
                 break
-        self._first_ends = ends
+        if scans is self._scans:  # the engine may begin other scans while a save runs this in its thread
+            self._first_ends = ends
 
 
 def _write_entries(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:

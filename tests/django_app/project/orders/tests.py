@@ -381,6 +381,15 @@ class Tasks(SimpleTestCase):
         self.h.advance(timedelta(days=2))
         self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
 
+    def test_a_task_of_a_queue_with_a_short_retention_is_not_taken_for_a_new_one(self):
+        self.enterContext(
+            self.settings(TIDELOG=settings.TIDELOG | {"QUEUES": {"default": {"RETENTION": "1h"}}})
+        )
+        self.h = self.enterContext(harness())
+        result = self.run_task(tasks.echo)
+        self.h.advance(timedelta(hours=2))
+        self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
+
     def test_mistakes(self):
         self.assertRaises(TypeError, tasks.echo.enqueue, object())
         self.assertRaises(ValueError, tasks.echo.enqueue, float("nan"))
