@@ -60,6 +60,8 @@ if TYPE_CHECKING:
     from tidelog.client.lists.job_query import JobList
     from tidelog.client.sync import SyncClient
     from tidelog.explain.past.answers import HistoryIncomplete, KeyUsage, PastJob
+    from tidelog.explain.whatif.answer import UnknownQueue, WhatIf
+    from tidelog.explain.whatif.question import BadQuestion
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext, current_job
@@ -98,6 +100,7 @@ if TYPE_CHECKING:
 __all__ = [
     "App",
     "BadObserver",
+    "BadQuestion",
     "Batch",
     "BatchIncomplete",
     "BatchNotOpen",
@@ -193,8 +196,10 @@ __all__ = [
     "TryAgain",
     "UnexpectedReply",
     "UnknownParent",
+    "UnknownQueue",
     "ValueUnreadable",
     "WaitTimeout",
+    "WhatIf",
     "Why",
     "WireNameTooLong",
     "Withdrawn",
@@ -261,6 +266,8 @@ _PUBLIC_MODULES = (
     "tidelog_events.transitions",
     "tidelog_events.workflow_record",
     "tidelog.in_process",
+    "tidelog.explain.whatif.question",
+    "tidelog.explain.whatif.answer",
 )
 
 

@@ -52,6 +52,7 @@ NOT_FORWARDED = {
     "pending": "describes a connection",
     "is_closed": "describes a connection",
     "why": "asks for engines and workers in a real log",
+    "what_if": "asks for the slots of workers in a real log",
     "jobs": "the harness has a simpler one, which returns a list of records",
     "schedules": "the harness has one without `await`",
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from tidelog_events.fields import read_fields
@@ -73,6 +74,9 @@ SETTING_COLUMNS: Final = {
 _TOUCHED: Final = "SELECT EXISTS (SELECT FROM tidelog.audit WHERE target = $1 AND at BETWEEN $2 AND $3)"
 _CHANGED_SINCE: Final = (
     "SELECT DISTINCT action FROM tidelog.audit WHERE target = $1 AND at >= $2 AND sequence >= $3"
+)
+_MAY_DIFFER: Final = (  # the end of a timed pause is not audited
+    "SELECT DISTINCT target FROM tidelog.audit WHERE target = ANY($1) AND (at >= $2 OR action = 'pause_key')"
 )
 _LAST_BEFORE: Final = (
     "SELECT action, actor, detail FROM tidelog.audit WHERE target = $1 AND at <= $2 AND sequence < $3"
@@ -155,6 +159,26 @@ async def queue_past(
             now = present.get(name) or KeyControls(queue=name, concurrency_key=key, partition=job.partition)
             controls.append(await controls_before(connection, now, sequence, at))
         return QueuePast(at, settings, running, keys, controls)
+
+
+async def keys_before(
+    connection: Connection, queue: QueueRow, keys: Collection[str], sequence: Sequence, at: Instant
+) -> list[KeyControls]:
+    """The controls that some keys had in a queue before an event. Keys that never had any are left out."""
+    async with connection.transaction(isolation="repeatable_read", readonly=True):
+        present = await controls_of(connection, [(queue.queue, key) for key in keys])
+        found = {(each.queue, each.concurrency_key): each for each in chain.from_iterable(present.values())}
+        targets = {
+            f"{KEY_TARGET}{name}/{key}": (name, key) for name in (queue.queue, ALL_QUEUES) for key in keys
+        }
+        changed = {targets[row[0]] for row in await connection.fetch(_MAY_DIFFER, list(targets), at)}
+        changed.update(pair for pair, controls in found.items() if controls.paused)
+        for name, key in changed:
+            now = found.get((name, key)) or KeyControls(
+                queue=name, concurrency_key=key, partition=queue.partition
+            )
+            found[name, key] = await controls_before(connection, now, sequence, at)
+    return [found[pair] for pair in sorted(found)]
 
 
 async def controls_before(

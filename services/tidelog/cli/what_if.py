@@ -46,6 +46,13 @@ async def what_if(
     fair: Annotated[
         bool | None, typer.Option("--fair/--no-fair", help="Whether the concurrency keys take turns.")
     ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option(help="Apply --key-limit, --key-rate and --weight only to this concurrency key."),
+    ] = None,
+    weight: Annotated[
+        int | None, typer.Option(metavar="N", help="The key's share of the fair turns.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show how long the jobs of a queue would have waited with other limits or slots.
@@ -62,7 +69,14 @@ async def what_if(
     end = now if until is None else min(now, from_datetime(parse_time("--until", until, ago=True)))
     try:
         changes = parse_changes(
-            name, limit=limit, key_limit=key_limit, rate=rate, key_rate=key_rate, fair=fair
+            name,
+            limit=limit,
+            key_limit=key_limit,
+            rate=rate,
+            key_rate=key_rate,
+            fair=fair,
+            key=key,
+            weight=weight,
         )
         question = Question(name, start, end, slots, changes)
     except BadQuestion as error:
@@ -75,6 +89,8 @@ async def what_if(
                 found = await answer.what_if(log, settings.topics, projection, question, progress=bar.show)
         except answer.UnknownQueue as error:
             raise CommandFailed("NotFound", str(error)) from None
+        except BadQuestion as error:
+            raise UsageError(str(error)) from None
     if as_json:
         print_json(found)
     else:

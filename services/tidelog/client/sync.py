@@ -199,6 +199,7 @@ class SyncClient(SyncResults):
     jobs = without_await(Client.jobs)
     past_jobs = without_await(Client.past_jobs)
     key_usage = without_await(Client.key_usage)
+    what_if = without_await(Client.what_if)
     schedule = without_await(Client.schedule)
     schedules = without_await(Client.schedules)
     start_workflow = without_await(Client.start_workflow)

@@ -83,9 +83,9 @@ class Harness(Assertions):
     While the harness is open (`async with Harness(app) as h`), `app.client()` returns `h.client`, and
     `app.sync_client()` uses it.
 
-    It has the methods of `Client`, except for `why`, which needs a real installation. Its `jobs` and
-    `schedules` are simpler; use `h.client` for the originals. `pause`, `resume`, `limit`, `limit_keys` and
-    `limit_rate` are short names for the methods that control a queue.
+    It has the methods of `Client`, except for `why` and `what_if`, which need a real installation. Its
+    `jobs` and `schedules` are simpler; use `h.client` for the originals. `pause`, `resume`, `limit`,
+    `limit_keys` and `limit_rate` are short names for the methods that control a queue.
 
     With encryption, data keys are kept in memory. `job`, `jobs`, `history` and `transitions` show envelopes,
     which differ between runs. The assertions and `client` decrypt. If the settings name a store of large

@@ -10,7 +10,7 @@ import pytest
 
 from tidelog.core.installation import Installation
 from tidelog.explain.whatif.answer import compare
-from tidelog.explain.whatif.question import Question, parse_changes
+from tidelog.explain.whatif.question import BadQuestion, Question, parse_changes
 from tidelog.explain.whatif.recording import Recorder, Recording
 from tidelog_events.instants import SECOND, Instant, format_instant
 from tidelog_events.parsing import Invalid, parse_command
@@ -20,9 +20,14 @@ from tidelog_events.transitions import BatchClosed, Leased, Transition
 
 START = 1_767_225_600 * SECOND
 SETTINGS = [{"limit": "2"}, {"key_limit": "1"}, {"rate": "10/20s"}, {"key_rate": "1/5s"}, {"fair": True}]
+SETTINGS += [
+    {"key": "a", "key_limit": "1"},
+    {"key": "b", "key_rate": "1/9s"},
+    {"key": "a", "weight": 5, "fair": True},
+]
 
 
-def history(seed, slots, settings, seconds):
+def history(seed, slots, settings, seconds, controls=()):
     """The events of a worker that runs random jobs. The seed alone decides their arrivals and attempts."""
     rng = random.Random(seed)  # noqa: S311
     core, events, agenda, order = Installation(now=Instant(START)), [], [], count()
@@ -57,9 +62,12 @@ def history(seed, slots, settings, seconds):
             [{}, {"priority": 3}, {"order_key": "o"}, {"due_time": format_instant(at + 9 * SECOND)}]
         )
         plan(at, type="enqueue", job_id=job_id, wire_name="j", concurrency_key=rng.choice("aaab"), **more)
-    plan(START + 20 * SECOND, type="pause_queue", queue="q", duration_seconds=7)
-    for number, fields in enumerate([{"expires_in": 2}, {}, {"parents": ["q/late1"]}]):
-        plan(START + 21 * SECOND, type="enqueue", job_id=f"q/late{number}", wire_name="j", **fields)
+    late = {"type": "enqueue", "wire_name": "j"}
+    plan(START + 21 * SECOND, job_id="q/late0", expires_in=2, **late)
+    plan(START + 21 * SECOND, job_id="q/late1", **late)
+    plan(START + 21 * SECOND, job_id="q/late2", parents=["q/late1"], **late)
+    for second, command in [(20, {"type": "pause_queue", "duration_seconds": 7}), *controls]:
+        plan(START + second * SECOND, **{"queue": "q", **command})
     plan(START + 22 * SECOND, type="cancel", job_id="q/late1")
 
     until = START + seconds * SECOND
@@ -93,8 +101,48 @@ def test_it_predicts_what_the_core_does_with_other_settings(seed, settings):
     predicted = answer(history(seed, 3, {}, 900), 3, 900, 4, **settings)
     real = answer(history(seed, 4, settings, 900), 4, 900)
     assert predicted.simulated == real.recorded == real.unchanged != predicted.recorded
-    assert [key.simulated for key in predicted.keys] == [key.recorded for key in real.keys]
+    assert {key.key: key.simulated for key in predicted.keys} == {key.key: key.recorded for key in real.keys}
     assert (real.recorded.missed_deadlines, real.recorded.waiting) == (1, 0)
+
+
+def set_key(second, key, **values):
+    return second, {"type": "set_key", "concurrency_key": key, **values}
+
+
+PAUSES = [
+    (5, {"type": "pause_key", "concurrency_key": "a", "duration_seconds": 10}),
+    (30, {"type": "pause_key", "concurrency_key": "b", "queue": "*", "partition": 0}),
+    (70, {"type": "resume_key", "concurrency_key": "b", "queue": "*", "partition": 0}),
+]
+
+
+def test_it_replays_the_recorded_controls_of_keys_except_for_the_one_that_it_changes():
+    rate = {"limit": 1, "window_seconds": 2, "burst": 1}
+    others = [*PAUSES, set_key(10, "b", limit=1), set_key(40, "a", rate=rate)]
+    recorded = history(3, 4, {}, 900, [*others, set_key(12, "a", limit=1)])
+    predicted = answer(recorded, 4, 900, key="a", key_limit="3")
+    real = answer(history(3, 4, {"key": "a", "key_limit": "3"}, 900, others), 4, 900)
+    assert predicted.unchanged == predicted.recorded != real.recorded == predicted.simulated
+
+
+def test_without_fair_turns_a_key_with_a_weight_keeps_its_limit():
+    recorded = history(3, 4, {"fair": True}, 900, [set_key(1, "a", limit=1, weight=3)])
+    real = answer(history(3, 4, {}, 900, [set_key(1, "a", limit=1)]), 4, 900)
+    assert answer(recorded, 4, 900, fair=False).simulated == real.recorded
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"key": "acne", "key_limit": "2"}, "No job with the concurrency key 'acne'"),
+        ({"key": "a", "weight": 2}, "needs fair turns"),
+        ({"key": "a", "weight": 0, "fair": True}, "weight must be at least 1"),
+        ({"weight": 2}, "Name that key"),
+    ],
+)
+def test_a_change_of_a_key_that_would_show_nothing_is_refused(changes, message):
+    with pytest.raises(BadQuestion, match=message):
+        answer(history(7, 2, {}, 50), 2, 50, **changes)
 
 
 def test_a_backlog_counts_until_the_end_of_the_period():

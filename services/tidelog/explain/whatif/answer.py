@@ -9,16 +9,23 @@ from itertools import chain
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
-from tidelog.explain.whatif.recording import Progress, Recording, initial_settings, record
+from tidelog.explain.whatif.question import BadQuestion, Question
+from tidelog.explain.whatif.recording import (
+    Progress,
+    Recording,
+    initial_key_settings,
+    initial_settings,
+    record,
+)
 from tidelog.explain.whatif.simulation import QueueSimulation, Run, as_recorded
 from tidelog.util.formatting import at, plural, seconds
+from tidelog_events.commands import SetFairness
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read import queue_past, queues
 
 if TYPE_CHECKING:
-    from tidelog.explain.whatif.question import Question
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
     from tidelog_projections.projection import Projection
@@ -95,7 +102,7 @@ class WhatIf:
         jobs: how many arrived in it.
         unchanged: simulated with the recorded settings. The closer to `recorded`, the better the model fits.
         simulated: with the settings of the question.
-        keys: the ten concurrency keys with most attempts, and the rest. Empty if no job has a key.
+        keys: the key of the question, the ten with most attempts, and the rest. Empty if no job has a key.
         notes: what to know before trusting the numbers.
     """
 
@@ -131,18 +138,51 @@ async def what_if(
 
     Raises:
         UnknownQueue: there is no such queue.
+        BadQuestion: the change of a key can have no effect.
         LogError, ProjectionError: the log or Postgres cannot be read.
     """
+    recording = await read_recording(log, topics, projection, question, max_attempts, progress)
+    return compare(recording, question, progress)
+
+
+async def read_recording(
+    log: Log,
+    topics: Topics,
+    projection: Projection,
+    question: Question,
+    max_attempts: int = MAX_ATTEMPTS,
+    progress: Progress = lambda *_: None,
+) -> Recording:
+    """The period of a question, with the settings at its start. Raises as `what_if`."""
     now = await find_queue(projection, question.queue)
     recording = await record(log, topics, question, max_attempts, progress)
     if recording.first is not None:
         before = await projection.read(queue_past.settings_before, now, *recording.first)
-        recording.settings[:0] = initial_settings(recording.since, before)
-    return compare(recording, question, progress)
+        keys = {job.key for job in recording.jobs if job.key is not None}
+        controls = await projection.read(queue_past.keys_before, now, keys, *recording.first)
+        since = recording.since
+        recording.settings[:0] = [*initial_settings(since, before), *initial_key_settings(since, controls)]
+    return recording
+
+
+def _check_key_change(recording: Recording, question: Question) -> None:
+    """Refuse a change that would show no difference, although the real one might make one."""
+    if (change := question.key_change) is None:
+        return
+    if not any(job.key == change.concurrency_key for job in recording.jobs):
+        raise BadQuestion(
+            f"No job with the concurrency key {change.concurrency_key!r} arrived in {recording.queue} from "
+            f"{at(recording.since)} to {at(recording.until)}. Check the key, or choose another period."
+        )
+    asked = [each for each in question.changes if isinstance(each, SetFairness)]
+    fairness = asked or [each for _, each in recording.settings if isinstance(each, SetFairness)]
+    if change.weight and not any(each.fair for each in fairness):
+        raise BadQuestion(f"A weight needs fair turns, which {recording.queue} lacks. Try both together.")
 
 
 def compare(recording: Recording, question: Question, progress: Progress) -> WhatIf:
     """Simulate a recording with its own settings, and with those of the question."""
+    _check_key_change(recording, question)
     total, slots = len(recording.jobs), question.slots or recording.slots
     recorded = as_recorded(recording)
     unchanged = simulated = QueueSimulation(
@@ -161,7 +201,7 @@ def compare(recording: Recording, question: Question, progress: Progress) -> Wha
         recorded=before,
         unchanged=again,
         simulated=_scenario(simulated, slots),
-        keys=list(_by_key(recorded, simulated)),
+        keys=list(_by_key(recorded, simulated, question)),
         notes=[*_warnings(recording, before.waits.p95, again.waits.p95), *_ASSUMPTIONS],
     )
 
@@ -172,11 +212,13 @@ def _scenario(run: Run, slots: int) -> Scenario:
     )
 
 
-def _by_key(recorded: Run, simulated: Run) -> Iterator[KeyWaits]:
+def _by_key(recorded: Run, simulated: Run, question: Question) -> Iterator[KeyWaits]:
     busiest = nlargest(_MAX_KEYS, filter(None, recorded.waits), key=lambda key: len(recorded.waits[key]))
+    if (change := question.key_change) is not None:
+        busiest = list(dict.fromkeys([change.concurrency_key, *busiest]))
     for key in busiest:
-        yield KeyWaits(key, Waits.of(recorded.waits[key]), Waits.of(simulated.waits.get(key, ())))
-    if 0 < len(busiest) < len(recorded.waits):
+        yield KeyWaits(key, Waits.of(recorded.waits.get(key, ())), Waits.of(simulated.waits.get(key, ())))
+    if busiest and recorded.waits.keys() - busiest:
         before, after = (
             Waits.of(wait for key, waits in run.waits.items() if key not in busiest for wait in waits)
             for run in (recorded, simulated)

@@ -8,13 +8,14 @@ from tidelog_events.commands import (
     QueueCommand,
     SetConcurrencyLimit,
     SetFairness,
+    SetKey,
     SetKeyLimit,
     SetKeyRateLimit,
     SetRateLimit,
 )
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import Instant
+from tidelog_events.instants import Instant, to_seconds
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.spellings import parse_rate
@@ -45,6 +46,11 @@ class Question:
         if self.slots is not None and self.slots < 1:
             raise BadQuestion(f"The number of slots is {self.slots}; it must be at least 1.")
 
+    @property
+    def key_change(self) -> SetKey | None:
+        """The change of a single concurrency key, if there is one."""
+        return next((change for change in self.changes if isinstance(change, SetKey)), None)
+
 
 def parse_changes(
     queue: QueueName,
@@ -54,8 +60,18 @@ def parse_changes(
     rate: str | None = None,
     key_rate: str | None = None,
     fair: bool | None = None,
+    key: str | None = None,
+    weight: int | None = None,
 ) -> tuple[QueueCommand, ...]:
-    """The commands for settings such as `8`, `100/min` or `none`. Raises `BadQuestion`."""
+    """The commands for settings such as `8`, `100/min` or `none`. Raises `BadQuestion`.
+
+    With a `key`, `key_limit` and `key_rate` are those of that key alone.
+    """
+    if key is not None:
+        own = _key_change(queue, key, key_limit, key_rate, weight)
+        return (*parse_changes(queue, limit=limit, rate=rate, fair=fair), own)
+    if weight is not None:
+        raise BadQuestion("A weight belongs to one concurrency key. Name that key too.")
     changes: list[QueueCommand] = [] if fair is None else [SetFairness(queue=queue, fair=fair)]
     for name, cls, text in (
         ("limit", SetConcurrencyLimit, limit),
@@ -76,6 +92,27 @@ def parse_changes(
         assert isinstance(command, QueueCommand)  # noqa: S101  for the type checker
         changes.append(command)
     return tuple(changes)
+
+
+def _key_change(
+    queue: QueueName, key: str, limit: str | None, rate: str | None, weight: int | None
+) -> SetKey:
+    fields: dict[str, Json] = {} if weight is None else {"weight": weight}
+    for change in parse_changes(queue, key_limit=limit, key_rate=rate):
+        if isinstance(change, SetKeyLimit):
+            fields["limit"] = change.limit
+        elif isinstance(change, SetKeyRateLimit):
+            window = to_seconds(change.window_seconds)
+            fields["rate"] = change.limit and {
+                "limit": change.limit,
+                "window_seconds": window,
+                "burst": change.limit,
+            }
+    command = parse_command({"type": SetKey.TYPE, "queue": queue, "concurrency_key": key, **fields})
+    if isinstance(command, Invalid):
+        raise BadQuestion(f"The key {key!r} cannot be changed so: {command.message}.")
+    assert isinstance(command, SetKey)  # noqa: S101  for the type checker
+    return command
 
 
 def _fields(text: str, *, is_rate: bool) -> dict[str, Json]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -14,8 +14,8 @@ from tidelog.log.port import TopicPartition
 from tidelog_events import transitions as events
 from tidelog_events.bounds import MAX_PRIORITY
 from tidelog_events.causes import is_dropped
-from tidelog_events.commands import PauseQueue, QueueCommand, ResumeQueue
-from tidelog_events.identity import JobId, QueueName, Sequence, partition_of
+from tidelog_events.commands import PauseKey, PauseQueue, QueueCommand, ResumeKey, ResumeQueue, SetKey
+from tidelog_events.identity import ALL_QUEUES, JobId, Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from tidelog.explain.whatif.question import Question
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
+    from tidelog_events.key_controls import KeyControls
     from tidelog_projections.tables.fold import QueueRow
 
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -81,7 +82,7 @@ class Recording:
     """A period of a queue.
 
     Attributes:
-        settings: the commands that pause or limit the queue, in order, each with its time.
+        settings: the commands that pause or limit the queue or its keys, in order, each with its time.
         first: the sequence and time of the queue's first event.
         slots: the total slots of the workers that served the queue at its busiest.
         guesses_slots: whether the log lacks that number. `slots` is then today's number, or at least `peak`.
@@ -128,6 +129,9 @@ class Recorder:
         if isinstance(event, events.QueueEvent) and event.AUDIT is not None:
             command = _setting(event.queue, event.AUDIT.action, to_wire(event))
             self._recording.settings.append((event.at, command))
+            self.size += 1
+        elif isinstance(event, events.KeyEvent):
+            self._recording.settings.append((event.at, _key_setting(event)))
             self.size += 1
         elif isinstance(event, events.Enqueued):
             self._enqueued(event)
@@ -232,6 +236,32 @@ def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> Queue
     return command
 
 
+def _key_setting(event: events.KeyEvent) -> QueueCommand:
+    """As `_setting`, for a change of a key."""
+    if isinstance(event, events.KeySet):
+        return _set_key(event)
+    return _pause_command(PauseKey if isinstance(event, events.KeyPaused) else ResumeKey, event)
+
+
+def _set_key(own: events.KeySet | KeyControls) -> SetKey:
+    key = own.concurrency_key
+    return SetKey(queue=own.queue, concurrency_key=key, limit=own.limit, rate=own.rate, weight=own.weight)
+
+
+def _pause_command(cls: type[PauseKey | ResumeKey], about: events.KeyEvent | KeyControls) -> QueueCommand:
+    partition = Partition(0) if about.queue == ALL_QUEUES else None  # a simulation has only one
+    return cls(queue=about.queue, concurrency_key=about.concurrency_key, partition=partition)
+
+
+def initial_key_settings(since: Instant, keys: Iterable[KeyControls]) -> Iterator[tuple[int, QueueCommand]]:
+    """The commands that give keys these controls."""
+    for controls in keys:
+        if controls.queue != ALL_QUEUES:
+            yield since, _set_key(controls)
+        if controls.paused:
+            yield since, _pause_command(PauseKey, controls)
+
+
 def initial_settings(since: Instant, row: QueueRow) -> list[tuple[int, QueueCommand]]:
     """The commands that give a queue the settings of a row."""
     settings = {**SETTING_COLUMNS, (PauseQueue if row.paused else ResumeQueue).TYPE: {}}
@@ -253,7 +283,9 @@ async def record(
     if 0 < await log.start_offset(source) >= offsets.start:
         recording.since, recording.lacks_start = question.until, True
     recorder, max_records = Recorder(recording), max_attempts * _RECORDS_PER_ATTEMPT
-    async with aclosing(read_span(log, source, offsets, of_queue(queue), max_records)) as parts:
+    is_own, is_for_all = of_queue(queue), of_queue(ALL_QUEUES)
+    span = read_span(log, source, offsets, lambda record: is_own(record) or is_for_all(record), max_records)
+    async with aclosing(span) as parts:
         async for part in parts:
             progress("Reading the log", part.first.offset - offsets.start, len(offsets))
             recording.since = min(recording.since, part.first.at)

@@ -9,6 +9,9 @@ from itertools import count
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
@@ -22,6 +25,8 @@ from tidelog_events.commands import (
     QueueCommand,
     Report,
     ReturnedOutcome,
+    SetFairness,
+    SetKey,
     Success,
 )
 from tidelog_events.identity import JobId, Partition, WorkerId
@@ -137,9 +142,9 @@ class QueueSimulation:
 
     def _agenda(self) -> Iterator[tuple[int, Command | None]]:
         """What clients and operators send, in the order of time."""
-        recording, replaced = self._recording, {type(change) for change in self._changes}
+        recording = self._recording
         settings = [(int(recording.since), change) for change in self._changes]
-        settings += (each for each in recording.settings if type(each[1]) not in replaced)
+        settings += ((at, rest) for at, each in recording.settings if (rest := self._not_replaced(each)))
         cancels = sorted(
             (job.cancelled_at, index)
             for index, job in enumerate(recording.jobs)
@@ -147,6 +152,19 @@ class QueueSimulation:
         )
         cancellations = ((at, Cancel(job_id=self._id(index))) for at, index in cancels)
         return iter(merge(settings, self._arrivals(), cancellations, key=itemgetter(0)))
+
+    def _not_replaced(self, recorded: QueueCommand) -> QueueCommand | None:
+        """The part of a recorded setting that the changes leave as it was."""
+        for change in self._changes:
+            if isinstance(change, SetKey) and isinstance(recorded, SetKey):
+                if change.concurrency_key == recorded.concurrency_key:
+                    given = (
+                        name for name in ("limit", "rate", "weight") if getattr(change, name) is not UNSET
+                    )
+                    return replace(recorded, **dict.fromkeys(given, UNSET))
+            elif type(change) is type(recorded):
+                return None
+        return recorded
 
     def _arrivals(self) -> Iterator[tuple[int, Command]]:
         for index, job in enumerate(self._recording.jobs):
@@ -184,7 +202,14 @@ class QueueSimulation:
         return JobId(f"{self._recording.queue}/{index}")
 
     def _decide(self, command: Command) -> None:
-        self._take(decide(self._state, command, self._now, ()).outputs)
+        queue = self._recording.queue
+        commands = [command]
+        has_weight = type(command) is SetKey and command.weight not in (UNSET, None, 1)
+        if has_weight and not self._state.queue(queue).settings.fair:
+            # The core takes a weight only under fair turns, but the key keeps it until there are some again.
+            commands = [SetFairness(queue=queue, fair=True), command, SetFairness(queue=queue, fair=False)]
+        for each in commands:
+            self._take(decide(self._state, each, self._now, ()).outputs)
 
     def _take(self, outputs: Iterable[Output]) -> None:
         for event in outputs:
