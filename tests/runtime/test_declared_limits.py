@@ -1,5 +1,6 @@
 """Real workers and an engine: declared limits hold from the first job, and restarts do not touch them."""
 
+import json
 from contextlib import AsyncExitStack
 
 import pytest
@@ -117,3 +118,19 @@ async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_non
             await until(lambda: has_limit(3), BOUND)
         await until(lambda: has_limit(None), BOUND)
         assert (await mail_row(site))["declared_limits"] is None
+
+
+async def test_a_declared_retention_outlasts_its_workers_and_a_takeover(site):
+    async def has_no_mail():
+        return not await site.sql("SELECT FROM tidelog.jobs WHERE queue = 'mail'")
+
+    async with site.engine(), worker(site, retention="1s"):
+        await enqueue_mails(site, 1)
+        await until(lambda: "mail" in site.ran, BOUND)
+        await run_other_job(site)
+    async with site.engine():
+        await site.client.cancel(await site.client.enqueue("mail", queue="mail", key="late"))
+        await site.client.get("mail/late")  # the tables then have its events
+        await until(has_no_mail, BOUND)
+    assert [row["queue"] for row in await site.sql("SELECT queue FROM tidelog.jobs")] == ["other"]
+    assert json.loads((await mail_row(site))["declared_limits"]) == {"retention_seconds": 1}
