@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -20,6 +21,7 @@ from tests.providers.waiting import until
 
 from tidelog import App, Client, HistoryIncomplete, JobContext, Retry, Snooze, StrictContext
 from tidelog.core.installation import Installation as Core
+from tidelog.explain.past.tally import facts_in
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.log.topics import Topics
@@ -32,6 +34,7 @@ from tidelog_events.transitions import Transition
 from tidelog_projections.projection import Projection
 
 DAY = 86_400
+GOLDEN = Path(__file__).parents[2] / "events/golden/v1/transitions"
 
 
 class Run(NamedTuple):
@@ -289,6 +292,19 @@ async def test_the_command_prints_what_is_left_and_then_fails(kafka, postgres_ds
         result = await run_command(installation, "history", "--since", "30d")
     assert [line.split()[0] for line in result.stdout.splitlines()] == ["id", "busy/kept"]
     assert (result.returncode, "no longer has the whole period" in result.stderr) == (1, True)
+
+
+async def test_a_restored_log_without_its_first_events_has_a_gap_too(old):
+    list(old.core.command(enqueue("busy/not-mirrored"), ()))
+    await old.decide(10, enqueue("busy/kept"))
+    with pytest.raises(HistoryIncomplete):
+        await old.jobs(30)
+
+
+def test_the_events_of_every_release_count():
+    events = [file.read_bytes() for file in GOLDEN.iterdir()]
+    assert len(events) > 30
+    assert [event for event in events if facts_in(event) is None] == []
 
 
 async def test_a_job_whose_enqueue_is_lost_may_belong_to_any_key(old):

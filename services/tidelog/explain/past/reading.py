@@ -106,14 +106,18 @@ async def _complete_since(
     a retention that was raised.
     """
     bounds = await bounds_of(log, everywhere)
-    shortened = [source for source in sources if bounds[source][0] > 0]
+    shortened = {source for source, (start, _) in bounds.items() if start > 0}
+    oldest: dict[TopicPartition, int] = {}
+    for source, record in (await first_records(log, bounds, timeout=LOG_TIMEOUT)).items():
+        sequence, at = sequence_and_time(record)
+        if at is not None:
+            oldest[source] = at + 1  # a deleted event may have had the same time
+        if sequence:
+            shortened.add(source)  # a restored topic begins at offset 0, even without the first events
+    shortened.intersection_update(sources)
     if not shortened:
         return None
     now, name = wall_clock(), sources[0].topic
-    oldest: dict[TopicPartition, int] = {}
-    for source, record in (await first_records(log, bounds, timeout=LOG_TIMEOUT)).items():
-        if (at := sequence_and_time(record)[1]) is not None:
-            oldest[source] = at + 1  # a deleted event may have had the same time
     since = max(oldest.get(source, now) for source in shortened)
     topic = (await log.describe_topics([name]))[name]
     if topic.retention_seconds is not None and topic.retention_bytes is None and oldest:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -40,7 +40,7 @@ class EventFacts(msgspec.Struct, gc=False, omit_defaults=True):
     """The fields of an event that count. Only the events of jobs have a `state`."""
 
     type: str
-    at: datetime
+    at: Annotated[datetime, msgspec.Meta(tz=True)]
     sequence: int
     version: int = 1
     job_id: JobId = JobId("")
