@@ -10,7 +10,7 @@ from tidelog import App
 
 app = App(name="hooks")
 app.job("deliver", queue="declared")(lambda: None)
-app.queue("declared", limit=20, key_limit=5, key_rate="100/90s burst 10", fair=True)
+app.queue("declared", limit=20, key_limit=5, key_rate="100/90s burst 10", fair=True, retention="90d")
 """
 
 
@@ -30,6 +30,7 @@ def test_an_override_is_shown_with_the_command_that_ends_it(site):
         assert installation.ended("declared/1")["state"] == "Succeeded"
     rate = "100/90s burst 10"
     declared = {"limit": ["20"] * 2, "key_limit": ["5"] * 2, "key_rate": [rate] * 2, "fair": ["on"] * 2}
+    declared["retention"] = ["90 d"] * 2
     assert rows_of_limits(installation) == declared
 
     for override in (
