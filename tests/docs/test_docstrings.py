@@ -29,6 +29,7 @@ MOST_USED = [
     "Client.enqueue",
     "Client.follow",
     "Client.jobs",
+    "Client.past_jobs",
     "Client.wait",
     "Debounce",
     "Duplicate",

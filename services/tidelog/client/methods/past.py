@@ -49,8 +49,8 @@ class PastMethods(ClientBase):
             ```python
             job_id = await client.enqueue(add.job(2, 3), concurrency_key="acme")
             since = (await client.wait(job_id)).enqueued_at.to_datetime()
-            async for job in client.past_jobs(since=since, concurrency_key="acme"):
-                print(job.job_id, job.state, job.work_seconds)
+            jobs = client.past_jobs(since=since, concurrency_key="acme")
+            assert [job.state async for job in jobs] == ["Succeeded"]
             ```
 
         Args:
