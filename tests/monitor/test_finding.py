@@ -153,6 +153,9 @@ def test_what_if_compares_two_simulations_and_keeps_no_old_answer(site: Site, ta
     recorded, unchanged, simulated = cells.all_inner_texts()
     assert recorded != unchanged == simulated
     assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    expect(answer).not_to_contain_text("before this period")
     tab.route("**/what-if*", lambda route: route.abort())
     tab.get_by_role("button", name="Simulate").click()
     expect(answer).to_have_text("The monitor did not answer. Try again.")
+    with site.browser() as browser:
+        assert "3 jobs that had been due before" in browser.get("/queues/simulated/what-if?since=1s").text

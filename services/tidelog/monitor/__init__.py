@@ -28,7 +28,8 @@ shows its result into a `part` of the template. If the query took too long, the 
 
 **Live updates** need no code. The browser gets the block `content` again when Postgres has changed, at most
 once a second, and changes only what differs. So give each row an `id`. One rendering serves everybody with
-the same address and permissions: do not show there who is signed in.
+the same address and permissions: do not show there who is signed in. A form that the user is editing, a ticked
+box and an open question stay as they are, with the version that they refer to.
 
 **A fragment** is a page whose template does not extend `layout.html`, with `interval=None`. Another page
 loads it: `<div id="…" hx-get="{{ page.url('/…') }}" hx-trigger="load" hx-morph-skip>`.

@@ -208,7 +208,7 @@ document.addEventListener("submit", event => {
     create("button", {className: "main", textContent: `Yes, ${label[0].toLowerCase()}${label.slice(1)}`}),
   );
   const count = fields.getAll("job").length;
-  const text = form.id === "ticked" ? question.replace("the ticked jobs", `${count} ticked ${count === 1 ? "job" : "jobs"}`) : question;
+  const text = count ? question.replace("{ticked}", `${count} ticked ${count === 1 ? "job" : "jobs"}`) : question;
   const dialog = create("dialog", {}, create("p", {textContent: text}), copy);
   dialog.addEventListener("close", () => dialog.remove());
   document.body.append(dialog);
