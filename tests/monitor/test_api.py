@@ -210,7 +210,8 @@ def test_a_token_for_one_queue_shows_nothing_of_others(site: Site, api: httpx.Cl
             assert limited.get(f"/api/v1{path}").status_code == 403, path
         assert limited.get("/api/v1/jobs/shown/child/graph").json() == {"parents": [], "children": []}
         assert "hidden/parent" not in limited.get("/jobs/shown/child").text
-        forbidden = limited.get("/", headers={"Accept": "text/html"})
+        assert limited.get("/", headers={"Accept": "text/html"}).headers["Location"] == "/queues"
+        forbidden = limited.get("/failures", headers={"Accept": "text/html"})
         assert (forbidden.status_code, 'href="/queues"' in forbidden.text.partition("<main")[2]) == (
             403,
             True,

@@ -240,7 +240,8 @@ def test_one_of_5000_schedules_is_found_by_keyboard(page: Page) -> None:
         page.keyboard.press(key)
     page.keyboard.type("sle \n")
     expect(page.locator("tbody tr")).to_have_count(1)
-    expect_updates(page)
+    expect(page.locator("#freshness")).to_have_text("Live")  # the first update keeps the search
+    expect(page.locator("tbody tr")).to_have_count(1)
     page.locator("tbody a").first.press("Enter")
     expect(page.get_by_role("heading", name="mail/newsletter")).to_be_visible()
 

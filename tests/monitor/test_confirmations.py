@@ -97,11 +97,11 @@ def test_the_forms_of_signals_follow_the_job_and_keep_what_was_typed(site: Site,
 
 
 def test_a_signal_that_does_not_fit_its_type_is_refused(site: Site, tab: Page) -> None:
-    enqueue(site, "order", "greetings/typed", {})
-    tab.goto("/jobs/greetings/typed")
+    enqueue(site, "order", "greetings/approval", {})
+    tab.goto("/jobs/greetings/approval")
     for reason in ("has snoozed", "sleeps in"):
-        wait_until(lambda: reason in site.run("why", "greetings/typed"))  # noqa: B023  it is called at once
-        site.run("reschedule", "greetings/typed")
+        wait_until(lambda: reason in site.run("why", "greetings/approval"))  # noqa: B023  it is called at once
+        site.run("reschedule", "greetings/approval")
     expect(tab.locator("[id^=signal-]")).to_contain_text("The handler expects the type bool.")
     for payload, answer in (("approved", "is not JSON"), ('"approved"', "does not fit"), ("true", "Done.")):
         tab.get_by_label("Payload").press_sequentially(payload)

@@ -14,6 +14,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import expect, sync_playwright
 from tests.cli.running import SECONDS, Installation
+from tests.monitor.chromium import confirm
 from tests.monitor.conftest import Site
 from tests.monitor.test_browser import PHONE, VIOLATIONS
 from tests.providers.waiting import wait_until
@@ -140,6 +141,7 @@ def test_an_approval_shows_its_race_and_needs_a_payload(page):
     assert page.get_by_label("Payload").evaluate("input => input.validity.valueMissing")
     page.get_by_label("Payload").fill("true")
     page.get_by_role("button", name="Send the signal").click()
+    confirm(page)
     expect_rows(page, "reserve done", *race, "ask done", "approval signal done", "ship done")
     row_of(page, "quote-road").get_by_role("link", name="Child").click()
     expect(page.locator("h1")).to_contain_text("quote")

@@ -28,7 +28,7 @@ shows its result into a `part` of the template. If the query took too long, the 
 
 **Live updates** need no code. The browser gets the block `content` again when Postgres has changed, at most
 once a second, and changes only what differs. So give each row an `id`. One rendering serves everybody with
-the same address and permissions: do not show there who is signed in. A form that the user is editing, a ticked
+the same address and permissions: do not show there who is signed in. A form that is being edited, a ticked
 box and an open question stay as they are, with the version that they refer to.
 
 **A fragment** is a page whose template does not extend `layout.html`, with `interval=None`. Another page
