@@ -62,7 +62,7 @@ def test_a_key_is_paused_in_all_queues(running: Installation) -> None:
         ("wrong --key a --limit 1O", "The limit is '1O'"),
         ("wrong --key a --rate 100 --pause", "rate is '100'"),
         ("wrong --key a --burst 3", "--burst needs a --rate"),
-        ("wrong --key a --weight 3 --pause", "needs fair turns"),
+        ("wrong --key a --weight 0 --pause", "weight must be at least 1"),
     ],
 )
 def test_a_mistake_changes_nothing(running: Installation, arguments: str, cause: str) -> None:

@@ -36,9 +36,9 @@ def forget_what_no_takeover_keeps(state: PartitionState) -> None:
     for queue in list(state.parking.queues.values()):
         for parked in list(queue.parked.values()):
             state.parking.unpark(queue, parked)
-    for name, settings in state.settings.items():
-        if settings.fair:
-            state.queue(name).rebuild()
+    for queue in state.queues.values():
+        if queue.settings.fair or queue.keys.own_weights:
+            queue.rebuild()
 
 
 def copy_of(state: PartitionState) -> PartitionState:

@@ -94,7 +94,6 @@ class TwinMachine(RuleBasedStateMachine):
         forget_what_no_takeover_keeps(state)
         for served in self.log.served.values():
             served.clear()
-        self.log.rounds.clear()
         self.stored.commit(self.position, self.now)
         assert self.restarted.restart().positions == InputPositions(self.position, 0)
         assert durable_parts(self.restarted.state) == durable_parts(state)

@@ -31,7 +31,7 @@ def test_the_api_changes_and_lists_a_key(site: Site) -> None:
         for body in (
             {},
             {"limit": 0},
-            {"weight": 2, "paused": True},
+            {"weight": 0, "paused": True},
             {"limit": 9, "paused": True, "pause_seconds": 0},
         ):
             assert change("/queues/api-keys/keys", **body).status_code == 422

@@ -56,7 +56,6 @@ def most_at_once(tenant_runs):
 
 async def begin_the_day(address, prefix):
     async with await open_log(address) as log, Client.open(log, Topics(prefix)) as client:
-        await client.set_fairness("hooks", True, timeout=SECONDS)
         await client.pause_key("*", "suspended", actor="billing", timeout=SECONDS)
         await client.set_key("hooks", "paying", limit=8, weight=20)
         await client.set_key("hooks", "suspended", limit=1)

@@ -16,7 +16,7 @@ from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
-from tidelog import Debounce, InvalidCommand, NewJob, Retry, Schedule, Signal
+from tidelog import Debounce, NewJob, Retry, Schedule, Signal
 from tidelog.client.building.checking import check_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
@@ -669,8 +669,7 @@ async def steered_tenants(actor):
             partial(client.set_key, actor.queue, key, rate=rng.choice([None, "1/s", "2/s burst 1"])),
             partial(client.set_key, actor.queue, key, weight=rng.choice([None, 3])),
         ]
-        with suppress(InvalidCommand):  # a weight without fair turns
-            await insist(rng.choice(calls))
+        await insist(rng.choice(calls))
         await asyncio.sleep(rng.uniform(0, 1))
 
 

@@ -189,7 +189,6 @@ async def test_starts_follow_the_weights(slots, weights):
 
 async def test_the_lowest_weight_never_starves_and_an_idle_key_saves_no_credit():
     async with harness(1) as h:
-        await h.set_fairness("default", True)
         await h.set_key("default", "large", weight=100)
         await h.enqueue_many(jobs("large", 600, 0.1))
         await h.advance(30)
@@ -199,10 +198,28 @@ async def test_the_lowest_weight_never_starves_and_an_idle_key_saves_no_credit()
     assert starts()["small"] == 3
 
 
+async def test_a_stream_of_new_keys_does_not_starve_a_key_with_a_weight():
+    async with harness() as h:
+        await h.set_key("default", "paying", weight=100)
+        await h.enqueue_many(jobs("paying", 300))
+        for second in range(30):
+            await h.enqueue_many(job for number in range(11) for job in jobs(f"{second}-{number}", 1))
+            await h.advance(1)
+    assert 60 < starts()["paying"] < 200  # of 300 starts
+
+
+async def test_a_harness_is_not_idle_while_a_timed_pause_holds_a_job(h):
+    await h.pause_key("*", "acme", duration=60)
+    await h.pause_key("default", "without jobs", duration=600)
+    await h.enqueue_many(jobs("acme", 1))
+    began = h.now
+    await h.run_until_idle()
+    assert (starts(), h.now - began) == ({"acme": 1}, timedelta(seconds=61))
+
+
 @pytest.mark.parametrize(
     ("queue", "key", "values", "cause"),
     [
-        ("mail", "acme", {"weight": 2}, "weight needs fair turns, which mail lacks"),
         ("default", "acme", {"weight": 0}, "weight must be at least 1"),
         ("default", "acme", {"limit": 0}, "limit must be at least 1"),
         ("default", "acme", {"rate": 50}, 'rate is 50; write for example "100/min"'),

@@ -25,9 +25,8 @@ from tidelog_projections.read.diagnostics import HangingHandler, hanging_handler
 from tidelog_projections.read.failing_steps import StepFailureGroup, step_groups
 from tidelog_projections.read.following import hides_values, unwritten
 from tidelog_projections.read.jobs import MAX_COUNTED
-from tidelog_projections.read.keys import KeyLoad
 from tidelog_projections.read.order import StoppedKey, stopped_keys
-from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of, oldest_key_loads
+from tidelog_projections.read.queues import LateJob, QueueLoad, ignoring_keys, late_jobs, listed, loads_of
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.installation import acknowledged_until
 from tidelog_projections.tables.position import ProjectionPosition
@@ -113,7 +112,7 @@ class Inspection:
         saved_losses: what the log has lost, as far as the role may read it.
         acknowledged_until: the time of the newest loss that an operator has acknowledged.
         queues: all queues that have jobs or settings, or had jobs in the last ten minutes.
-        late_keys: by queue, the concurrency key of the oldest due job, if that job is late.
+        late: by queue, its `late_jobs`.
         recent: what happened in the last ten minutes, by queue and job type.
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
             late, or a type has failed `MIN_FAILURES` times.
@@ -145,7 +144,7 @@ class Inspection:
     saved_losses: tuple[SavedLoss, ...] = ()
     acknowledged_until: Instant | None = None
     queues: tuple[QueueLoad, ...] = ()
-    late_keys: dict[QueueName, KeyLoad] = field(default_factory=dict)
+    late: dict[QueueName, list[LateJob]] = field(default_factory=dict)
     recent: tuple[Activity, ...] = ()
     usual: tuple[Activity, ...] = ()
     failing: dict[str, FailureReason] = field(default_factory=dict)
@@ -257,7 +256,7 @@ async def _read_queues(connection: Connection, server_time: Instant) -> dict[str
         failing = await frequent_reasons(connection, Instant(server_time - RECENT_SECONDS * SECOND))
     return {
         "queues": queues,
-        "late_keys": await oldest_key_loads(connection, late, server_time) if late else {},
+        "late": await late_jobs(connection, late, server_time) if late else {},
         "recent": tuple(recent),
         "usual": tuple(usual),
         "failing": failing,

@@ -37,15 +37,16 @@ def _applies_to(queue: str) -> str:
     return f"(k.queue = {queue} OR k.queue = '{ALL_QUEUES}' AND k.partition = {partition})"
 
 
-def held_keys(queue: str) -> str:
+def held_keys(queue: str, condition: str = "paused_at IS NOT NULL") -> str:
     """SQL for a row `held` with the keys of a queue that are paused, or at a limit of their own.
 
-    They are the keys of one object, so that `NOT_HELD` is a lookup whatever the planner expects.
+    Another `condition` on their controls replaces the pause. They are the keys of one object, so that
+    `NOT_HELD` is a lookup whatever the planner expects.
     """
     return f"""(
     SELECT coalesce(jsonb_object_agg(concurrency_key, true), '{{}}') AS keys FROM (
         SELECT concurrency_key FROM tidelog.key_controls k
-        WHERE paused_at IS NOT NULL AND {_applies_to(queue)}
+        WHERE {condition} AND {_applies_to(queue)}
         UNION ALL
         SELECT concurrency_key FROM tidelog.jobs j
         WHERE EXISTS (SELECT FROM tidelog.key_controls WHERE queue = {queue})

@@ -68,7 +68,7 @@ SELECT {_KEY}, value, actor, command_id, enqueued_at IS NOT NULL AND NOT EXISTS 
         -- Only until workers start is a newer job known to come from a repeated enqueue.
         AND (j.enqueued_at < c.saved_at OR c.saved_at < (SELECT max(leased_at) FROM tidelog.jobs))
 ) AS is_same_job, action ~ '^(pause|resume|set)_' AND EXISTS (
-    SELECT FROM tidelog.audit a WHERE a.target = c.target AND a.at > c.at
+    SELECT FROM tidelog.audit a WHERE (a.target, a.partition) = (c.target, c.partition) AND a.at > c.at
         AND replace(a.action, 'resume', 'pause') = replace(c.action, 'resume', 'pause')
         AND coalesce(a.command_id, '') NOT LIKE '{REPEATED}%' AND NOT EXISTS (
             -- The mirror may have had a command without its decision.

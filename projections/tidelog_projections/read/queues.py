@@ -260,15 +260,35 @@ async def startable(
     return total
 
 
-_OLDEST_JOBS: Final = f"SELECT (SELECT j.job_id {_OLDEST_DUE}) FROM {_QUEUES}"
+class LateJob(NamedTuple):
+    """Since when a job is due, and its concurrency key."""
+
+    due_time: Instant
+    key: KeyLoad | None
 
 
-async def oldest_key_loads(
+_HAS_PLAN: Final = "num_nonnulls(paused_at, concurrency_limit, rate_limit) > 0"
+_OLDEST_JOBS: Final = " UNION ".join(
+    f"SELECT oldest.* FROM unnest($2::text[]) AS q (queue), LATERAL {held},"
+    f" LATERAL (SELECT j.job_id, j.at {_OLDEST_DUE}) AS oldest"
+    for held in (held_keys("q.queue"), held_keys("q.queue", _HAS_PLAN))
+)
+
+
+async def late_jobs(
     connection: Connection, queues: Iterable[QueueName], now: Instant
-) -> dict[QueueName, KeyLoad]:
-    """For each queue, the `key_loads` of the job that `QueueLoad.oldest_due` is about."""
-    oldest = [job_id for (job_id,) in await connection.fetch(_OLDEST_JOBS, now, list(queues)) if job_id]
-    return {queue_of(job_id): load for job_id, load in (await key_loads(connection, oldest)).items()}
+) -> dict[QueueName, list[LateJob]]:
+    """For each queue, the job of `QueueLoad.oldest_due`, and then the oldest without a limit of its key.
+
+    Otherwise one tenant that waits for its own rate would hide the others. Both are left out unless late.
+    """
+    rows = await connection.fetch(f"{_OLDEST_JOBS} ORDER BY at", now, list(queues))
+    keys = await key_loads(connection, [job_id for job_id, _ in rows])
+    found: dict[QueueName, list[LateJob]] = {}
+    for job_id, at in rows:
+        if now - at > _LATE:
+            found.setdefault(queue_of(job_id), []).append(LateJob(at, keys.get(job_id)))
+    return found
 
 
 _RECENT_JOBS: Final = " UNION ALL ".join(

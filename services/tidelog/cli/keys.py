@@ -43,7 +43,9 @@ async def keys(
     burst: Annotated[
         int | None, typer.Option(metavar="N", help="How many may start at once. Default: the rate's number.")
     ] = None,
-    weight: Annotated[str | None, typer.Option(metavar="N|none", help="Its share of the fair turns.")] = None,
+    weight: Annotated[
+        str | None, typer.Option(metavar="N|none", help="Its share of the queue. Others have 1.")
+    ] = None,
     top: Annotated[int, typer.Option(min=1, metavar="N", help="List at most so many keys.")] = 50,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,

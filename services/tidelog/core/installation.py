@@ -19,6 +19,7 @@ from tidelog_events.commands import Command
 from tidelog_events.identity import JobId, Partition, QueueName, partition_of, queue_of
 from tidelog_events.instants import FIRST_INSTANT, Instant
 from tidelog_events.parsing import Invalid
+from tidelog_events.states import SCHEDULED
 
 
 class Installation:
@@ -70,10 +71,18 @@ class Installation:
         return self._state_of(queue_of(job_id)).jobs.load(job_id)
 
     def next_due(self, queue: QueueName) -> Instant | None:
-        """When a claim can next get a job from the queue; None if another command must come first."""
+        """When a claim may next get a job from the queue; None if another command must come first."""
         state = self._state_of(queue)
         found = state.queues.get(queue)
-        return None if found is None else found.next_grant(state.now)
+        if found is None:
+            return None
+        timed = [
+            each for each in (*found.keys.own.values(), *found.keys.everywhere.values()) if each.paused_until
+        ]
+        jobs = state.jobs.values() if timed else ()
+        waiting = {job.concurrency_key for job in jobs if job.queue == queue and job.state is SCHEDULED}
+        ends = [each.paused_until for each in timed if each.concurrency_key in waiting]
+        return min((at for at in (found.next_grant(state.now), *ends) if at is not None), default=None)
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""

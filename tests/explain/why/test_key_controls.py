@@ -57,8 +57,7 @@ async def test_the_limit_and_the_rate_of_a_key_are_named_and_hide_no_backlog_of_
     await session.run(slow)
     assert await late_findings(session) == []
 
-    await client.set_key("hooks", "slow", rate=None)
-    await client.why(waiting)  # waits for the tables
+    await client.get(await enqueue_late(session, "without a plan"))
     assert len(await late_findings(session)) == 1
 
 

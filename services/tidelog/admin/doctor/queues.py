@@ -33,9 +33,8 @@ from tidelog_projections.read.inspection import (
     count_failures,
 )
 from tidelog_projections.read.jobs import JobCount
-from tidelog_projections.read.keys import KeyLoad
 from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
-from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.read.queues import LateJob, QueueLoad
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
 
@@ -71,7 +70,7 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         blocked = set(partitions)
     free = [load for load in loads if not (_is_overdue(load, now) and load.settings.partition in blocked)]
     workers = await active_workers_of(context.log, context.topics, partitions - blocked, clock=context.clock)
-    overdue = judge_queues(free, workers, now, context.postgres.usual, context.postgres.late_keys)
+    overdue = judge_queues(free, workers, now, context.postgres.usual, context.postgres.late)
     stuck = [load for load in loads if _is_overdue(load, now) and load.settings.partition in blocked]
     waited = max((now - (load.oldest_due or now) for load in stuck), default=0) / SECOND
     return [
@@ -98,7 +97,7 @@ def judge_queues(
     workers: Mapping[Partition, ActiveWorkers],
     now: Instant,
     usual: Collection[Activity] = (),
-    keys: Mapping[QueueName, KeyLoad] | None = None,
+    late: Mapping[QueueName, Sequence[LateJob]] | None = None,
 ) -> list[Finding]:
     """Find queues without a worker, queues that are slower than usual, and paused queues with due jobs.
 
@@ -107,7 +106,7 @@ def judge_queues(
         workers: the active workers of each partition with an overdue queue.
         now: the time on this host.
         usual: what happened on the day before.
-        keys: the concurrency key of the oldest due job in each late queue.
+        late: the jobs by which to judge each late queue, the oldest first.
     """
     usual_of: dict[QueueName | None, list[Activity]] = {}
     for each in usual:
@@ -120,11 +119,14 @@ def judge_queues(
         if load.oldest_due is None or not _is_overdue(load, now):
             continue
         queue = load.settings.queue
-        oldest = DueJob.in_queue(load, (keys or {}).get(queue), workers.get(load.settings.partition))
-        if ReasonCode.NO_WORKER in holds(oldest):
+        active = workers.get(load.settings.partition)
+        if ReasonCode.NO_WORKER in holds(DueJob.in_queue(load, None, active)):
             unserved.append(_without_worker(load, load.oldest_due, now))
-        elif load.is_late(now) and not _waits_as_planned(oldest):
-            slow += _slow(load, oldest, load.oldest_due, now, usual_of.get(queue, ()))
+        elif load.is_late(now):
+            for due_time, key in (late or {}).get(queue, [LateJob(load.oldest_due, None)]):
+                if not _waits_as_planned(job := DueJob.in_queue(load, key, active)):
+                    slow += _slow(load, job, due_time, now, usual_of.get(queue, ()))
+                    break
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),

@@ -69,12 +69,13 @@ class KeyMethods(ClientBase):
             limit: how many of its jobs run at once, in place of the queue's `key_limit`.
             rate: how many of its jobs start, in place of the queue's `key_rate`. Write for example
                 `"100/min"` or `"100/min burst 10"`.
-            weight: its share of the queue's fair turns, from 1 to 1,000. Other keys have 1.
+            weight: its share of the queue, from 1 to 1,000. Other keys have 1. While any key has a weight,
+                the keys take turns as with `fair`.
             actor: who has done it, for the audit.
             timeout: how long to wait for the engine.
 
         Raises:
-            InvalidCommand: a value is wrong, or it is a weight and the queue has no fair turns.
+            InvalidCommand: a value is wrong. Nothing has changed.
         """
         given = {"limit": limit, "rate": rate, "weight": weight}
         fields: dict[str, Json] = {name: value for name, value in given.items() if value is not UNSET}

@@ -13,7 +13,6 @@ from tidelog_events.commands import PauseKey, ResumeKey, SetKey
 from tidelog_events.identity import ALL_QUEUES, QueueName, WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.key_controls import KeyControls
-from tidelog_events.parsing import invalid
 from tidelog_events.replies import Result, ResumeKeyReply
 from tidelog_events.transitions import KeyPaused, KeyResumed, KeySet
 
@@ -85,10 +84,6 @@ def set_key(decision: Decision, command: SetKey) -> None:
     limit = own.limit if command.limit is UNSET else command.limit
     rate = own.rate if command.rate is UNSET else command.rate
     weight = own.weight if command.weight is UNSET else command.weight or 1
-    if weight not in (1, own.weight) and not decision.state.queue(queue).settings.fair:
-        remedy = f"Declare fair=True for it, or run `tidelog fair {queue} on`"
-        decision.reply_invalid(invalid(command, "weight", f"needs fair turns, which {queue} lacks. {remedy}"))
-        return
     if (limit, rate, weight) != (own.limit, own.rate, own.weight):
         fields = decision.event_fields()
         decision.emit(

@@ -1,8 +1,8 @@
 """Chooses the next job of a queue by its concurrency key (docs/contract/queues.md).
 
-A queue with fair turns, or with a rate for any key, moves its due jobs into a *lane* for each key. A heap
-has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
-its new place when a claim comes. Only the token buckets are stored, so turns start again after a takeover.
+A queue with fair turns, or a rate or weight for any key, moves its due jobs into a *lane* for each key. A
+heap has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and
+gets its new place when a claim comes. Turns are not stored, so they start again after a takeover.
 
 The jobs that were set aside (`kinds.py`) stay in their lanes, and each kind has its own heap of lanes. So the
 keys take the same turns for every worker, among the jobs that it may get.
@@ -12,8 +12,9 @@ turn is remembered, since it would otherwise count as a new key each time, and g
 
 Weights work in two ways. A key with the weight 3 counts three leased jobs as one, which divides the slots.
 And its turn comes back in a third of a round, which divides the starts if there are fewer slots than keys.
-The slots may force a key to start early, so the others may catch up on a few rounds. A key without jobs saves
-up no such credit.
+The slots may force a key to start early, so the others may catch up on a few rounds. A key without due jobs
+saves up no such credit, and joins at the time of the clock. Its first start moves the clock on, or a stream
+of such keys would always come first.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ DueJobs: TypeAlias = list[tuple[int, Sequence, JobId]]
 _Turn: TypeAlias = tuple[int, tuple[int, Sequence], int, Sequence, str]
 """The sort key of a lane: leased jobs by weight, `served`, rank and sequence of its first job, and key."""
 
-_ROUND: Final = 1 << 20
+_ROUND: Final = 1 << 40
 """The time in which each key has as many turns as its weight."""
 _MAX_CREDIT: Final = 8 * _ROUND
 """With less, the starts of a key that has few slots are more than a tenth off its weight."""
@@ -89,6 +90,8 @@ class _Lane:
         jobs: how many it has.
         served: the time of its next turn, which is 0 without weights, and the sequence of its last lease.
         turns: its entry in the heap of each kind of which it may start a job.
+        weight: its part of `Turns._contending`.
+        has_joined: whether it has had no turn since it was last without due jobs.
         waits: whether a pause or a limit keeps it from starting a due job.
     """
 
@@ -97,6 +100,8 @@ class _Lane:
     leased: int = 0
     served: tuple[int, Sequence] = _NEVER
     turns: dict[Kind | None, _Turn] = field(default_factory=dict)
+    weight: int = 0
+    has_joined: bool = False
     waits: bool = False
 
 
@@ -107,6 +112,7 @@ class Turns:
         "_busy",
         "_changed",
         "_clock",
+        "_contending",
         "_full",
         "_heaps",
         "_idle",
@@ -126,7 +132,9 @@ class Turns:
         self._jobs = jobs
         self._keys = keys
         self._clock = 0
-        """The time of the last turn. It counts rounds, and not seconds."""
+        """The time of the turns. It counts rounds, and not seconds."""
+        self._contending = 0
+        """The sum of the weights of the lanes that may start a job, if any key has a weight."""
         self._lanes: dict[str, _Lane] = {}
         self._idle: OrderedDict[str, tuple[int, Sequence]] = OrderedDict()
         """The last turn (`served`) of each key without a lane, ordered by when its lane was removed."""
@@ -156,21 +164,23 @@ class Turns:
         key, state = job.concurrency_key or _NO_KEY, job.state
         lane = self._lanes.get(key)
         if lane is None:
-            turn, sequence = self._idle.pop(key, _NEVER)
-            lane = self._lanes[key] = _Lane(served=(max(turn, self._clock), sequence))
+            lane = self._lanes[key] = _Lane(served=self._idle.pop(key, _NEVER))
         leased = (state is LEASED) - (before is LEASED)
         lane.leased += leased
         if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
             lane.jobs += added
             self.size += added
-        is_fair = self._settings.fair
         has_weights = self._keys.own_weights
+        is_fair = self._settings.fair or has_weights
         weight = self._keys.weight(key) if has_weights else 1
         if state is LEASED and before is SCHEDULED and is_fair and isinstance(job, Job):
             turn = lane.served[0]
             if has_weights:
                 self._clock = max(self._clock, turn)
                 turn = max(turn, self._clock - _MAX_CREDIT) + _ROUND // weight
+                if lane.has_joined:
+                    self._clock += _ROUND // max(self._contending, weight)
+                    lane.has_joined = False
             lane.served = turn, job.sequence
         if not lane.jobs:
             self._remove(key, lane)
@@ -181,6 +191,8 @@ class Turns:
         """Add a job that has become due. If it is paused, its entry is stale at once."""
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
+        if self._keys.own_weights and not any(lane.due.values()):
+            lane.served, lane.has_joined = (max(lane.served[0], self._clock), lane.served[1]), True
         due = lane.due.get(kind)
         if due is None:
             due = lane.due[kind] = []
@@ -195,7 +207,7 @@ class Turns:
     def reconsider(self) -> None:
         """Give all lanes a new place, after a setting for keys has changed."""
         self._changed = dict(self._lanes)
-        if not self._settings.fair:
+        if not (self._settings.fair or self._keys.own_weights):
             self.forget_turns()
 
     def forget_turns(self) -> None:
@@ -256,6 +268,7 @@ class Turns:
         del self._lanes[key]
         self._changed.pop(key, None)
         self._busy.pop(key, None)
+        self._contending -= lane.weight
         if lane.waits:
             self._stop_waiting(key, lane)
         if not self._lanes:
@@ -284,13 +297,18 @@ class Turns:
         for kind in [kind for kind, due in lane.due.items() if first_due(due, self._jobs) is None]:
             del lane.due[kind]
             lane.turns.pop(kind, None)
-        if not lane.due or (is_limited and self._must_wait(key, lane, now)):
+        may_start = bool(lane.due) and not (is_limited and self._must_wait(key, lane, now))
+        share = lane.leased if settings.fair else 0
+        if keys.own_weights or lane.weight:
+            weight = keys.weight(key) if may_start and keys.own_weights else 0
+            self._contending += weight - lane.weight
+            lane.weight, share = weight, lane.leased // weight if weight else share
+        if not may_start:
             lane.turns.clear()
             return
-        share = lane.leased // keys.weight(key) if has_controls else lane.leased
         for kind, due in lane.due.items():
             rank, sequence, _ = due[0]
-            turn = share if settings.fair else 0, lane.served, rank, sequence, key
+            turn = share, lane.served, rank, sequence, key
             if turn != lane.turns.get(kind):
                 lane.turns[kind] = turn
                 heappush(self._heaps.setdefault(kind, []), turn)

@@ -136,7 +136,7 @@ async def _change(request: Request, access: Access, queue: str, key: str, known:
     changes: dict[type[KeyCommand], dict[str, Json]] = {}
     values: dict[str, Json] = {name: body[name] for name in _VALUES if name in body}
     if values:
-        changes[SetKey] = values  # first, because an engine may refuse it
+        changes[SetKey] = values
     if is_paused:
         check_command(PauseKey, queue="any", concurrency_key=key, duration_seconds=seconds)
         changes[PauseKey] = {"duration_seconds": seconds}
