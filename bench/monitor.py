@@ -210,6 +210,7 @@ _MOST_BUFFERS: Final = {
     "queues": 10_100,
     "queues: busiest": 10_100,
     "queues: demand": 10_400,
+    "queues: keys": 40_400,
     "failures: steps": 6_000,
     "schedules": 900,
     "audit": 60,

@@ -28,6 +28,7 @@ READING = [
     ["workflow", "import:1"],
     ["batch", "q/k"],
     ["queues"],
+    ["keys", "q"],
     ["workers"],
     ["sql", "SELECT 1 FROM tidelog.jobs"],
     ["schedules"],
@@ -58,6 +59,7 @@ CHANGING = [
     ["signal-job", "q/k", "approval"],
     ["skip", "q/k"],
     ["fair", "q", "on"],
+    ["keys", "--all-queues", "--key", "k", "--pause"],
 ]
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""

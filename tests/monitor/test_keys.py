@@ -15,7 +15,7 @@ def stored(site: Site, queue: str, key: str) -> dict:
 
 
 def test_the_api_changes_and_lists_a_key(site: Site) -> None:
-    with site.api("tenants", "view queues enqueue") as api:
+    with site.api("plans", "view queues enqueue") as api:
 
         def change(path: str, **body):
             response = api.patch(f"/api/v1{path}", params={"key": KEY}, json=body)
@@ -39,7 +39,7 @@ def test_the_api_changes_and_lists_a_key(site: Site) -> None:
         assert change("/keys", paused=True).json() == {"still_paused": []}
         [key] = api.get("/api/v1/queues/api-keys/keys").json()["keys"]
         assert [key[name] for name in ("key", "due", "limit", "rate")] == [KEY, 3, 2, rate]
-        assert [(each["queue"], each["paused_by"]) for each in key["pauses"]] == [("*", "tenants (api)")]
+        assert [(each["queue"], each["paused_by"]) for each in key["pauses"]] == [("*", "plans (api)")]
         assert KEY in [each["key"] for each in api.get("/api/v1/keys").json()["keys"]]
         load = api.get("/api/v1/queues/api-keys/load").json()
         assert (load["demand"], load["oldest_due_seconds"]) == (0, 0)
@@ -89,3 +89,9 @@ def test_the_page_of_a_queue_lists_keys_and_changes_one(site: Site, tab: Page) -
     card.locator("form", has_text="Paused in all queues").get_by_role("button").click()
     expect(tab.locator("#notice")).to_contain_text("Another pause still holds its jobs in page-keys.")
     assert [each["queue"] for each in stored(site, "page-keys", KEY)["pauses"]] == ["page-keys"]
+
+    tab.goto("/audit?action=set_key")
+    newest = tab.locator("[data-rows=changes] tbody tr").first
+    expect(newest).to_contain_text("weight 3 to limit none, rate 100 in 1 min, burst 10, weight 2")
+    newest.get_by_role("link", name=KEY).click()
+    expect(card.get_by_label("Weight")).to_have_value("2")

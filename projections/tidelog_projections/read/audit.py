@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.identity import CommandId, Partition, Sequence
+from tidelog_events.identity import ALL_QUEUES, CommandId, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
+from tidelog_events.key_controls import KEY_TARGET
 from tidelog_events.replies import Result
 from tidelog_postgres.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
 from tidelog_postgres.statements import storable
@@ -71,6 +72,7 @@ class AuditPage:
 
 _PREVIOUS: Final = """CASE WHEN detail IS NOT NULL THEN (
     SELECT b.detail FROM tidelog.audit b WHERE b.target = a.target AND b.action = a.action
+        AND b.partition = a.partition
         AND (b.at, b.partition, b.sequence) < (a.at, a.partition, a.sequence)
     ORDER BY b.at DESC, b.partition DESC, b.sequence DESC LIMIT 1
 ) END AS previous"""
@@ -83,6 +85,8 @@ _ENTRIES: Final = """(
         NULL::text COLLATE "C", -1, -1::bigint, NULL::json
     FROM tidelog.erasures
 )"""
+_ONCE: Final = f"(partition = 0 OR NOT starts_with(target, '{KEY_TARGET}{ALL_QUEUES}/'))"
+"""The pause of a key in all queues has a row for each partition."""
 
 
 async def page(
@@ -100,9 +104,10 @@ async def page(
         for name in ("action", "target")
         if (value := getattr(filters, name)) is not None
     ]
-    if filters.actor is not None:
+    actors = ["true"]
+    if filters.actor is not None:  # one query for each spelling, because only then does the index sort
         spellings = [filters.actor, *(f"{filters.actor} ({channel})" for channel in _CHANNELS)]
-        conditions.append(f"actor IN ({', '.join(map(arguments.add, spellings))})")
+        actors = [f"actor = {arguments.add(each)}" for each in spellings]
     order, kind = ("at", int) if filters.bulk is None else ("command_id", str)
     if filters.bulk is not None:
         bulk = arguments.add(filters.bulk)
@@ -110,13 +115,12 @@ async def page(
     if after is not None:
         last = map(arguments.add, read_cursor(after, filters, (kind, int, int)))
         conditions.append(f"({order}, partition, sequence) < ({', '.join(last)})")
-    where = f" WHERE {' AND '.join(conditions)}" if conditions else ""
+    where = " AND ".join([_ONCE, *conditions])
     # One entry more than `limit` shows whether there is another page.
-    rows = await connection.fetch(
-        f"SELECT {_COLUMNS} FROM {_ENTRIES} a{where}"  # noqa: S608  our own names
-        f" ORDER BY {order} DESC, partition DESC, sequence DESC LIMIT {limit + 1}",
-        *arguments,
-    )
+    newest = f"ORDER BY {order} DESC, partition DESC, sequence DESC LIMIT {limit + 1}"
+    parts = (f"(SELECT * FROM {_ENTRIES} e WHERE {where} AND {actor} {newest})" for actor in actors)  # noqa: S608
+    query = f"SELECT {_COLUMNS} FROM ({' UNION ALL '.join(parts)}) a {newest}"  # noqa: S608  our own names
+    rows = await connection.fetch(query, *arguments)
     entries = [AuditEntry(**dict(row)) for row in rows[:limit]]
     if len(rows) <= limit:
         return AuditPage(entries, None)

@@ -323,6 +323,22 @@ CASES = {
     "key-rate": Case(
         limited("rate Q 1/h --per-key", concurrency_key="k"), "starts at most", ["rate Q N/min --per-key"]
     ),
+    "paused-key": Case(
+        lambda q: (q.run("keys Q --key k --pause"), q.enqueue("ok", concurrency_key="k")),
+        "was paused in queue",
+        ["keys Q --key k --resume"],
+    ),
+    "suspended-key": Case(
+        lambda q: (q.run("keys --all-queues --key s --pause"), q.enqueue("ok", concurrency_key="s")),
+        "was paused in all queues",
+        ["keys --all-queues --key s --resume"],
+    ),
+    "own-limit": Case(
+        limited("keys Q --key k --limit 1", concurrency_key="k"), "own limit", ["keys Q --key k --limit N"]
+    ),
+    "own-rate": Case(
+        limited("keys Q --key k --rate 1/h", concurrency_key="k"), "own rate", ["keys Q --key k --rate N/min"]
+    ),
     "no-worker": Case(
         lambda q: q.enqueue("ok"), "No worker has claimed", ["worker MODULE:APP --queues Q"], has_worker=False
     ),

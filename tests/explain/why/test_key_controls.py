@@ -7,7 +7,7 @@ from tests.admin.doctor.local import problems
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.read import queues
+from tidelog_projections.read import audit, queues
 
 
 async def late_findings(session):
@@ -34,6 +34,11 @@ async def test_a_paused_key_is_named_with_who_paused_it_and_is_no_backlog(sessio
     assert f", until {here.details['paused_until']}. " in here.sentence
     assert await late_findings(session) == []
     assert await session.projection.read(queues.startable, "hooks", wall_clock(), None) == 0
+    changes = await session.projection.read(audit.page, audit.AuditFilter(action="pause_key"))
+    assert [each.target for each in changes.entries] == [
+        "concurrency_key:hooks/a/b c",
+        "concurrency_key:*/a/b c",
+    ]
 
     await client.get(await enqueue_late(session, "other"))
     [backlog] = await late_findings(session)

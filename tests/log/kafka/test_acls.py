@@ -98,6 +98,8 @@ resume idle
 limit idle 3
 rate idle 3/s
 fair idle on
+keys --all-queues --key idle --pause
+keys idle
 what-if --queue mail --limit 1
 schedules
 schedule mail/new-year

@@ -18,7 +18,7 @@ from tidelog_events.identity import JobId
 
 
 @dataclass(slots=True)
-class _Line:
+class _Waiting:
     """The blocked jobs of one key.
 
     Attributes:
@@ -41,13 +41,13 @@ class BlockedJobs:
 
     def __init__(self, jobs: Mapping[JobId, AnyJob]) -> None:
         self._jobs = jobs
-        self.full: dict[str, _Line] = {}
-        self._paused: dict[str, _Line] = {}
+        self.full: dict[str, _Waiting] = {}
+        self._paused: dict[str, _Waiting] = {}
 
     def add(self, key: str, job: AnyJob, kind: Kind | None, *, is_paused: bool) -> None:
         """Keep a job that was just taken from the claim order."""
         lines = self._paused if is_paused else self.full
-        line = lines.get(key) or lines.setdefault(key, _Line())
+        line = lines.get(key) or lines.setdefault(key, _Waiting())
         heap = line.heaps.setdefault(kind, [])
         heappush(heap, due_entry(job))
         if len(heap) > line.most:

@@ -19,23 +19,19 @@ if TYPE_CHECKING:
     from tidelog_projections.tables.fold import QueueRow
 
 
-def _suggest_change(controls: KeyControls, **change: object) -> str:
-    """The command that changes the controls of a key."""
-    if controls.queue == ALL_QUEUES:
-        return suggest("keys", all_queues=True, key=controls.concurrency_key, **change)
-    return suggest("keys", controls.queue, key=controls.concurrency_key, **change)
-
-
 def key_pauses(key: KeyLoad) -> Iterator[Reason]:
     """Each pause of a key."""
     for pause in key.pauses:
-        where = "all queues" if pause.queue == ALL_QUEUES else f"queue {pause.queue}"
+        if pause.queue == ALL_QUEUES:
+            where, resume = "all queues", suggest("keys", all_queues=True, key=key.key, resume=True)
+        else:
+            where, resume = f"queue {pause.queue}", suggest("keys", pause.queue, key=key.key, resume=True)
         by = "" if pause.paused_by is None else f" by {plain(pause.paused_by)}"
         until = "" if pause.paused_until is None else f", until {at(pause.paused_until)}"
         yield Reason(
             ReasonCode.KEY_PAUSED,
             f"The concurrency key {plain(key.key)!r} was paused in {where}{by}{when(pause.paused_at)}"
-            f"{until}. To resume it: {_suggest_change(pause, resume=True)}.",
+            f"{until}. To resume it: {resume}.",
             {
                 "queue": pause.queue,
                 "key": key.key,
@@ -55,7 +51,7 @@ def key_limits(key: KeyLoad, queue: QueueRow, found: Collection[ReasonCode]) -> 
             yield Reason(
                 ReasonCode.KEY_LIMIT_REACHED,
                 f"{running}, and that key has its own limit of {own.limit}{_who(own)}. To change that: "
-                f"{_suggest_change(own, limit='N')}.",
+                f"{suggest('keys', own.queue, key=key.key, limit='N')}.",
                 {**details, "limit": own.limit, **_setter(own)},
             )
         else:
@@ -71,7 +67,8 @@ def key_limits(key: KeyLoad, queue: QueueRow, found: Collection[ReasonCode]) -> 
             yield Reason(
                 ReasonCode.KEY_RATE_LIMITED,
                 f"The concurrency key {name!r} has its own rate of {plural(own.rate.limit, 'job')} in "
-                f"{window:g} s{_who(own)}. To change that: {_suggest_change(own, rate='N/min')}.",
+                f"{window:g} s{_who(own)}. To change that: "
+                f"{suggest('keys', own.queue, key=key.key, rate='N/min')}.",
                 {**details, "limit": own.rate.limit, "window_seconds": window, **_setter(own)},
             )
         else:

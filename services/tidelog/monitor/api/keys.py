@@ -45,7 +45,7 @@ _VALUES: Final = {name: field_schema(SetKey, name) for name in ("limit", "rate",
 
 
 @dataclass(frozen=True, slots=True)
-class Keys:
+class ConcurrencyKeys:
     """Some keys, first those with the most due jobs, and how many have jobs or controls in all."""
 
     keys: list[KeyView]
@@ -70,7 +70,7 @@ def _body(properties: dict[str, Any]) -> dict[str, Any]:
     return {"requestBody": {"required": True, "content": {"application/json": {"schema": schema}}}}
 
 
-@V1.get("/queues/{queue}/keys", operation_id="keys", responses=returns(Keys))
+@V1.get("/queues/{queue}/keys", operation_id="keys", responses=returns(ConcurrencyKeys))
 async def list_keys(
     queue: Queue,
     request: Request,
@@ -82,7 +82,7 @@ async def list_keys(
     return await _list(request, check_queue(queue), key, limit)
 
 
-@V1.get("/keys", operation_id="paused_keys", responses=returns(Keys))
+@V1.get("/keys", operation_id="paused_keys", responses=returns(ConcurrencyKeys))
 async def list_paused_keys(
     request: Request, _access: Viewer, key: Annotated[str | None, _KEY] = None, limit: _Limit = DEFAULT_PAGE
 ) -> Response:
@@ -93,7 +93,7 @@ async def list_paused_keys(
 async def _list(request: Request, queue: QueueName, key: str | None, limit: int) -> Response:
     projection = await connections_of(request).projection()
     found = await projection.read(busiest_keys, queue, wall_clock(), limit=limit, key=key)
-    return json_response(Keys([KeyView.of(each) for each in found.keys], found.total))
+    return json_response(ConcurrencyKeys([KeyView.of(each) for each in found.keys], found.total))
 
 
 @V1.patch(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog_events.key_controls import KEY_TARGET
 from tidelog_events.transitions import TRANSITION_CLASSES
 from tidelog_projections.read import audit, jobs
 from tidelog_projections.read.audit import AuditFilter
@@ -26,6 +27,7 @@ async def list_changes(page: Page) -> Variables:
     return {
         "changes": _changes(projection, AuditFilter(**given), query.get("after") or None),
         "actions": _ACTIONS,
+        "key_target": KEY_TARGET,
         "filters": {name: value for name, value in given.items() if value is not None},
     }
 

@@ -43,7 +43,7 @@ class KeyField(NamedTuple):
     seen: str
 
 
-class KeyTable(NamedTuple):
+class ShownKeys(NamedTuple):
     """What the page shows of a queue's keys.
 
     Attributes:
@@ -59,7 +59,7 @@ class KeyTable(NamedTuple):
     fields: list[KeyField]
 
 
-async def key_table(page: Page, load: QueueLoad, now: Instant) -> KeyTable:
+async def key_table(page: Page, load: QueueLoad, now: Instant) -> ShownKeys:
     """The busiest keys of a queue, or the one in the query parameter `key`."""
     chosen = page.request.query_params.get("key") or None
     is_sample = chosen is None and any(load.depths[state] > 2 * SAMPLE for state in _UNFINISHED)
@@ -72,7 +72,7 @@ async def key_table(page: Page, load: QueueLoad, now: Instant) -> KeyTable:
     fields = [
         KeyField(name, label, _seen(found[0].load.own, name)) for name, label in _LABELS.items() if chosen
     ]
-    return KeyTable([(each, own_limits(each.load.own)) for each in found], total, is_sample, chosen, fields)
+    return ShownKeys([(each, own_limits(each.load.own)) for each in found], total, is_sample, chosen, fields)
 
 
 def _seen(own: KeyControls | None, name: str) -> str:

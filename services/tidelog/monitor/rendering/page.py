@@ -40,7 +40,7 @@ from tidelog.util.clock import gather, wall_clock
 from tidelog.util.formatting import due_after_call, duration, plural, seconds, span
 from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
 from tidelog_events.instants import SECOND, format_instant
-from tidelog_events.jsontext import loads
+from tidelog_events.jsontext import dumps, loads
 from tidelog_events.states import TERMINAL_STATES
 from tidelog_postgres.errors import QueryTimeout
 from tidelog_projections.read import queues
@@ -96,6 +96,8 @@ def _limit(detail: bytes) -> str:
             return until
         case {"name": str(name)}:
             return name
+        case {"limit": int() | None as limit, "rate": rate, "weight": int(weight)}:
+            return f"limit {limit or 'none'}, rate {_limit(dumps(rate)) if rate else 'none'}, weight {weight}"
         case {"limit": int(limit), "window_seconds": int() | float() as window, **others}:
             burst = "" if others.get("burst") in (None, limit) else f", burst {others['burst']}"
             return f"{limit:,} in {seconds(window)}{burst}"

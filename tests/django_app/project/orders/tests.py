@@ -383,7 +383,9 @@ class Tasks(SimpleTestCase):
 
     def test_a_task_of_a_queue_with_a_short_retention_is_not_taken_for_a_new_one(self):
         self.enterContext(
-            self.settings(TIDELOG=settings.TIDELOG | {"QUEUES": {"default": {"RETENTION": "1h"}}})
+            self.settings(
+                TIDELOG=getattr(settings, "TIDELOG", {}) | {"QUEUES": {"default": {"RETENTION": "1h"}}}
+            )
         )
         self.h = self.enterContext(harness())
         result = self.run_task(tasks.echo)
