@@ -347,6 +347,9 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
     ]
     for action, (field, target), fields in others:
         story.do(action, actor="gus", **{field: target}, **fields)
+    of_keys = {"pause_key": {}, "resume_key": {}, "set_key": {"limit": 1}}
+    for action, fields in of_keys.items():
+        story.do(action, actor="hal", queue="default", concurrency_key="acme", **fields)
     await projection.apply(batch_of(story.events))
     audit = await tables.tuples("SELECT actor, action, target FROM audit ORDER BY sequence")
     of_clients_and_workers = {
@@ -377,6 +380,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         ("eve", "set_concurrency_limit", "default"),
         ("fay", "signal", "default/signalled"),
         *(("gus", action, target) for action, (_, target), _ in others),
+        *(("hal", action, "concurrency_key:default/acme") for action in of_keys),
     ]
 
 
