@@ -9,6 +9,7 @@ import pytest
 from tests.core.playing import cancel, claim, dead, enqueue, report, success
 from tests.core.stored import ArchivedPartition, StoredPartition, events_of
 
+from tidelog.client.building.ids import new_id
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.state.retention import Retention
 from tidelog.roles.engine import store
@@ -31,6 +32,21 @@ def play(partition, at, *commands):
     for number, command in enumerate(commands):
         decide(partition.state, parse_command(command), Instant((at + 10 * number) * SECOND), (0,))
     partition.commit()
+
+
+def test_the_generated_ids_of_early_purges_leave_the_state_after_the_time_of_the_engine(tmp_path):
+    partition, start = ArchivedPartition(tmp_path / "store", Retention(remember=90 * DAY * SECOND)), 100 * DAY
+    generated = f"q/{new_id()}"
+    play(partition, start, *declarations("q", HOUR))
+    for job_id in ("q/keyed", generated):
+        play(partition, start + 100, enqueue(job_id), cancel(job_id))
+    assert purged_by(partition, start + 2 * HOUR) == {"q/keyed", generated}
+    for hours, is_taken in ((25, True), (28, False)):
+        play(partition, start + (hours - 2) * HOUR, enqueue(f"q/{hours}"), cancel(f"q/{hours}"))
+        purged_by(partition, start + hours * HOUR)  # old ids go when a new one comes
+        assert (partition.state.is_taken("q/keyed"), partition.state.is_taken(generated)) == (True, is_taken)
+    assert partition.state.jobs.archive.find(generated) is None
+    partition.close()
 
 
 def purged_by(partition, at):

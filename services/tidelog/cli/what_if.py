@@ -50,9 +50,7 @@ async def what_if(
         str | None,
         typer.Option(help="Apply --key-limit, --key-rate and --weight only to this concurrency key."),
     ] = None,
-    weight: Annotated[
-        int | None, typer.Option(metavar="N", help="The key's share of the fair turns.")
-    ] = None,
+    weight: Annotated[int | None, typer.Option(metavar="N", help="The key's share of the queue.")] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show how long the jobs of a queue would have waited with other limits or slots.

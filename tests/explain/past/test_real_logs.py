@@ -21,7 +21,10 @@ from tests.providers.waiting import until
 
 from tidelog import App, Client, HistoryIncomplete, JobContext, Retry, Snooze, StrictContext
 from tidelog.core.installation import Installation as Core
+from tidelog.explain.past.answers import PastQuestion
+from tidelog.explain.past.reading import read_past
 from tidelog.explain.past.tally import facts_in
+from tidelog.explain.past.worksheet import Worksheet
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.log.topics import Topics
@@ -250,6 +253,16 @@ async def test_the_key_of_a_job_is_found_long_before_the_period(old):
     await old.decide(2, Cancel(job_id="busy/renewal"))
     (job,) = await old.jobs(7, concurrency_key="acme")
     assert (job.job_id, job.state, job.enqueued_at) == ("busy/renewal", "Cancelled", old.ago(80))
+
+
+async def test_the_jobs_of_another_queue_do_not_send_the_reader_back(old):
+    other = next(name for name in map(str, range(99)) if partition_of(name, 4) == partition_of("busy", 4))
+    await old.decide(50, *(enqueue(f"busy/{number}") for number in range(50)))
+    await old.decide(2, enqueue("busy/new"), enqueue(f"{other}/new"), Cancel(job_id=f"{other}/new"))
+    progress = []
+    with Worksheet(PastQuestion(since=old.ago(7), until=old.today, queue="busy")) as sheet:
+        await read_past(old.log, old.topics.transitions, sheet, lambda *done: progress.append(done))
+    assert progress[-1] == (3, 3)
 
 
 async def test_a_job_waits_until_its_handler_begins(old):

@@ -125,17 +125,16 @@ def test_it_replays_the_recorded_controls_of_keys_except_for_the_one_that_it_cha
     assert predicted.unchanged == predicted.recorded != real.recorded == predicted.simulated
 
 
-def test_without_fair_turns_a_key_with_a_weight_keeps_its_limit():
-    recorded = history(3, 4, {"fair": True}, 900, [set_key(1, "a", limit=1, weight=3)])
-    real = answer(history(3, 4, {}, 900, [set_key(1, "a", limit=1)]), 4, 900)
-    assert answer(recorded, 4, 900, fair=False).simulated == real.recorded
+def test_a_weight_can_be_tried_in_a_queue_without_fair_turns():
+    predicted = answer(history(3, 4, {}, 900), 4, 900, key="a", weight=3)
+    real = answer(history(3, 4, {}, 900, [set_key(0, "a", weight=3)]), 4, 900)
+    assert predicted.unchanged != predicted.simulated == real.recorded
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
         ({"key": "acne", "key_limit": "2"}, "No job with the concurrency key 'acne'"),
-        ({"key": "a", "weight": 2}, "needs fair turns"),
         ({"key": "a", "weight": 0, "fair": True}, "weight must be at least 1"),
         ({"weight": 2}, "Name that key"),
     ],

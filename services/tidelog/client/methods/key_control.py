@@ -70,7 +70,7 @@ class KeyMethods(ClientBase):
             rate: how many of its jobs start, in place of the queue's `key_rate`. Write for example
                 `"100/min"` or `"100/min burst 10"`.
             weight: its share of the queue, from 1 to 1,000. Other keys have 1. While any key has a weight,
-                the keys take turns as with `fair`.
+                the keys take turns as with `fair`, so priorities count only within a key.
             actor: who has done it, for the audit.
             timeout: how long to wait for the engine.
 

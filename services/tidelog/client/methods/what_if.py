@@ -48,7 +48,7 @@ class WhatIfMethods(ClientBase):
             slots: how many of its jobs all workers together can run.
             limit, rate, fair, key_limit, key_rate: as for `App.queue`, but a rate has no `burst`.
             key: apply `key_limit`, `key_rate` and `weight` only to this concurrency key, as `set_key` would.
-            weight: the key's share of the fair turns.
+            weight: the key's share of the queue.
 
         Raises:
             BadQuestion: a setting or the period is wrong, or no job of the period has the key.

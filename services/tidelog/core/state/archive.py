@@ -15,7 +15,15 @@ from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from tidelog.core.state.cold import AnyJob, ColdJob, cooled
-from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, Job, PurgedJobs, Table, id_digest
+from tidelog.core.state.entities import (
+    BRIEF_IDS,
+    DIGEST_BYTES,
+    PURGED_JOBS,
+    Job,
+    PurgedJobs,
+    Table,
+    id_digest,
+)
 from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.states import LEASED, JobState
@@ -80,16 +88,17 @@ class PurgedIds(Table[str, PurgedJobs]):
         super().__init__(PurgedJobs, PURGED_JOBS, attrgetter("key"))
         self.purged_at: dict[bytes, Instant] = {}
 
-    def remember(self, job_id: JobId, sequence: Sequence, now: Instant) -> None:
+    def remember(self, job_id: JobId, sequence: Sequence, at: Instant, *, is_brief: bool = False) -> None:
         """Keep the id of a job taken. `sequence` is the sequence of its `purged` event."""
-        last = next(reversed(self.values()), None)
-        if last is None or last.at != now or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
-            last = PurgedJobs(first=sequence, at=now, digests=b"")
+        open_entries = (each for each in islice(reversed(self.values()), 2) if each.at == at)
+        last = next(open_entries, None)
+        if last is None or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
+            last = PurgedJobs(first=Sequence(sequence + BRIEF_IDS * is_brief), at=at, digests=b"")
             self[last.key] = last
         digest = id_digest(job_id)
         last.digests += digest
         self.changed[last.key] = None
-        self.purged_at[digest] = now
+        self.purged_at[digest] = at
 
     def release(self, until: Instant, archive: Archive | None) -> None:
         """Delete some of the ids of jobs that were purged up to an instant."""

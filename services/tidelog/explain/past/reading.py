@@ -69,12 +69,13 @@ async def _read_period(
     queue = sheet.question.queue
     async with aclosing(scan(log, source, end, begin=start)) as parts:
         async for records, position in parts:
-            # The last record ends the period even if the queue has no later event.
-            wanted = records if queue is None else [*filter(of_queue(queue), records[:-1]), records[-1]]
+            wanted = records if queue is None else filter(of_queue(queue), records)
             continues = sheet.add([record.value for record in wanted])
             progress.advance(position - start)
             start = position
-            if not continues:
+            # The last record ends the period even if the queue has no later event.
+            _, at = sequence_and_time(records[-1])
+            if not continues or (at is not None and at >= sheet.question.until):
                 return
 
 

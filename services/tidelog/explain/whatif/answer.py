@@ -19,7 +19,6 @@ from tidelog.explain.whatif.recording import (
 )
 from tidelog.explain.whatif.simulation import QueueSimulation, Run, as_recorded
 from tidelog.util.formatting import at, plural, seconds
-from tidelog_events.commands import SetFairness
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
@@ -174,10 +173,6 @@ def _check_key_change(recording: Recording, question: Question) -> None:
             f"No job with the concurrency key {change.concurrency_key!r} arrived in {recording.queue} from "
             f"{at(recording.since)} to {at(recording.until)}. Check the key, or choose another period."
         )
-    asked = [each for each in question.changes if isinstance(each, SetFairness)]
-    fairness = asked or [each for _, each in recording.settings if isinstance(each, SetFairness)]
-    if change.weight and not any(each.fair for each in fairness):
-        raise BadQuestion(f"A weight needs fair turns, which {recording.queue} lacks. Try both together.")
 
 
 def compare(recording: Recording, question: Question, progress: Progress) -> WhatIf:

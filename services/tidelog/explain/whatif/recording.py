@@ -283,8 +283,7 @@ async def record(
     if 0 < await log.start_offset(source) >= offsets.start:
         recording.since, recording.lacks_start = question.until, True
     recorder, max_records = Recorder(recording), max_attempts * _RECORDS_PER_ATTEMPT
-    is_own, is_for_all = of_queue(queue), of_queue(ALL_QUEUES)
-    span = read_span(log, source, offsets, lambda record: is_own(record) or is_for_all(record), max_records)
+    span = read_span(log, source, offsets, of_queue(queue), max_records)
     async with aclosing(span) as parts:
         async for part in parts:
             progress("Reading the log", part.first.offset - offsets.start, len(offsets))

@@ -25,7 +25,6 @@ from tidelog_events.commands import (
     QueueCommand,
     Report,
     ReturnedOutcome,
-    SetFairness,
     SetKey,
     Success,
 )
@@ -202,14 +201,7 @@ class QueueSimulation:
         return JobId(f"{self._recording.queue}/{index}")
 
     def _decide(self, command: Command) -> None:
-        queue = self._recording.queue
-        commands = [command]
-        has_weight = type(command) is SetKey and command.weight not in (UNSET, None, 1)
-        if has_weight and not self._state.queue(queue).settings.fair:
-            # The core takes a weight only under fair turns, but the key keeps it until there are some again.
-            commands = [SetFairness(queue=queue, fair=True), command, SetFairness(queue=queue, fair=False)]
-        for each in commands:
-            self._take(decide(self._state, each, self._now, ()).outputs)
+        self._take(decide(self._state, command, self._now, ()).outputs)
 
     def _take(self, outputs: Iterable[Output]) -> None:
         for event in outputs:

@@ -138,7 +138,8 @@ class Store:
         self._first_ends: dict[EndScan, Instant] = {}
         self._scans: dict[EndScan, bytes] = {}
         """The key at which each scan continues."""
-        self._taken_purges = ""
+        self._taken_purges = dict.fromkeys("01", "")
+        """Where to go on among the ids of purged jobs, by the first digit of their keys."""
         self._begun = self._committed = 0  # transactions
         self._in_flight: dict[str, bytes | None] = {}
         self._unsaved: dict[str, bytes | None] = {}
@@ -378,7 +379,9 @@ class Store:
             self._scans[scan] = key + b"\0"
             if is_wanted(job_id := JobId(value.decode()), ended):
                 found.append(job_id)
-        self._find_first_ends()
+        # Only this scan, since one with a longer time would pass all the keys that this one has deleted.
+        others = {each: end for each, end in self._first_ends.items() if each != scan}
+        self._first_ends = others | self._first_end(scan, self._scans[scan])
         return found
 
     def count_failed(self) -> Mapping[tuple[QueueName, JobState], int]:
@@ -394,11 +397,12 @@ class Store:
     def take_purges(self, until: Instant, limit: int) -> list[str]:
         prefix = b"t" + _PURGED_PREFIX
         found: list[str] = []
-        for key, raw in self._scan(prefix, prefix + self._taken_purges.encode()):
-            if len(found) == limit or decode(PurgedJobs, raw).at > until:
-                break
-            found.append(key[len(prefix) :].decode())
-            self._taken_purges = f"{found[-1]}\0"
+        for digit, taken in self._taken_purges.items():
+            for key, raw in self._scan(prefix + digit.encode(), prefix + taken.encode()):
+                if len(found) == limit or decode(PurgedJobs, raw).at > until:
+                    break
+                found.append(key[len(prefix) :].decode())
+                self._taken_purges[digit] = f"{found[-1]}\0"
         return found
 
     # RocksDB
@@ -446,13 +450,17 @@ class Store:
                 entries.next()
             entries.status()  # raises if a block was damaged
 
+    def _first_end(self, scan: EndScan, start: bytes) -> dict[EndScan, Instant]:
+        """The entry of a scan in `first_ends`, if it has a job ahead."""
+        for key, _ in self._scan(b"e" + _STATE_NUMBERS[scan.state], start):
+            return {scan: Instant(_TIME.unpack_from(key, 2)[0])}
+        return {}
+
     def _find_first_ends(self) -> None:
         scans = self._scans
         ends: dict[EndScan, Instant] = {}
         for scan, start in scans.items():
-            for key, _ in self._scan(b"e" + _STATE_NUMBERS[scan.state], start):
-                ends[scan] = Instant(_TIME.unpack_from(key, 2)[0])
-                break
+            ends |= self._first_end(scan, start)
         if scans is self._scans:  # the engine may begin other scans while a save runs this in its thread
             self._first_ends = ends
 
