@@ -65,3 +65,15 @@ def test_the_total_is_true_after_an_engine_and_a_projector_have_stalled(log_addr
             page = send(first, page)
         assert "1,200 jobs cancelled." in page
         assert "had changed" not in page
+
+        # The tables still say "none" when the user takes a limit back.
+        csrf = re.search(r'name="csrf" value="([^"]*)"', browser.get(f"{first}/queues/q0").text)[1]
+        projector.signal(signal.SIGSTOP)
+        try:
+            for value in ("1", "none"):
+                fields = {"csrf": csrf, "seen": "none", "value": value}
+                assert browser.post(f"{first}/queues/q0/limits/limit", data=fields).is_redirect
+        finally:
+            projector.signal(signal.SIGCONT)
+        limits = {each["queue"]: each["concurrency_limit"] for each in installation.json("queues")["queues"]}
+        assert limits["q0"] is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
 from playwright.sync_api import Page, Route, expect
 from tests.monitor.chromium import confirm
 from tests.monitor.conftest import Site
@@ -46,6 +47,23 @@ def test_a_job_that_ends_under_an_open_question_is_left_alone(site: Site, tab: P
     confirm(tab)
     expect(tab.locator("#notice")).to_have_text(CHANGED)
     assert "rerun" not in site.run("jobs", "--queue", "naps", "--json")
+
+
+def test_a_job_that_keeps_changing_can_be_stopped(site: Site, tab: Page) -> None:
+    enqueue(site, "greet", "greetings/restless", {"name": "\x1b[31mred"}, "--max-attempts", "9")
+
+    def fail_once_more() -> None:
+        wait_until(lambda: (found := job(site, "greetings/restless"))["attempt"] and not found["lease_owner"])
+        before = job(site, "greetings/restless")["attempt"]
+        site.run("reschedule", "greetings/restless")
+        wait_until(lambda: job(site, "greetings/restless")["attempt"] > before)
+
+    fail_once_more(), fail_once_more()
+    tab.goto("/jobs/greetings/restless")
+    tab.get_by_role("button", name="Stop in any state").click()
+    fail_once_more()
+    confirm(tab)
+    wait_until(lambda: job(site, "greetings/restless")["state"] == "Cancelled")
 
 
 def test_a_rerun_is_for_the_version_of_its_question(site: Site, tab: Page) -> None:
@@ -119,14 +137,15 @@ def ask_to_cancel(site: Site, tab: Page, queue: str, count: int) -> None:
     tab.goto(f"/bulk/cancel?queue={queue}&at=1")
 
 
-def test_a_bulk_action_reports_its_total_after_a_reload(site: Site, tab: Page) -> None:
-    ask_to_cancel(site, tab, "reloaded", 31)
-    site.run("cancel", "reloaded/0")
-    tab.get_by_role("button", name="Cancel 31 jobs").click()
-    said = "30 jobs cancelled. 1 had changed in the meantime, so nothing happened to them."
-    expect(tab.locator("#progress p")).to_have_text(said)
+@pytest.mark.parametrize("count", [31, 701], ids=["one request", "several"])
+def test_a_bulk_action_reports_its_total_after_a_reload(site: Site, tab: Page, count: int) -> None:
+    ask_to_cancel(site, tab, f"reloaded-{count}", count)
+    site.run("cancel", f"reloaded-{count}/0")
+    tab.get_by_role("button", name=f"Cancel {count} jobs").click()
+    said = f"{count - 1} jobs cancelled. 1 had changed in the meantime, so nothing happened to them."
+    expect(tab.locator("#progress p").first).to_have_text(said)
     tab.reload()
-    expect(tab.locator("#progress p")).to_have_text(said)
+    expect(tab.locator("#progress p").first).to_have_text(said)
 
 
 def test_a_bulk_action_continues_after_a_lost_response(site: Site, tab: Page) -> None:

@@ -57,6 +57,21 @@ def test_a_token_for_one_queue_cannot_pause_a_key_in_all(site: Site) -> None:
         assert api.get("/api/v1/keys").status_code == 403
 
 
+def test_a_list_under_the_mouse_keeps_its_keys_and_a_pasted_key_is_found(site: Site, tab: Page) -> None:
+    for key in "abc":
+        site.run("keys", "hovered", "--key", key, "--limit", "1")
+    site.run("queues")  # waits for the tables
+    tab.goto("/queues/hovered")
+    rows = tab.locator("[data-rows=keys] tbody tr")
+    rows.first.hover()
+    site.run("keys", "hovered", "--key", "c", "--limit", "7")
+    expect(rows.last).to_contain_text("Limit 7")
+    expect(rows.locator("th")).to_have_text(["a", "b", "c"])
+    tab.get_by_label("Key", exact=True).fill("c ")
+    tab.get_by_role("button", name="Show").click()
+    expect(tab.locator(".key-controls").get_by_label("Jobs at once")).to_have_value("7")
+
+
 def test_the_page_of_a_queue_lists_keys_and_changes_one(site: Site, tab: Page) -> None:
     site.run("fair", "page-keys", "on")
     site.run("enqueue", "w", "--queue", "page-keys", "--concurrency-key", KEY)

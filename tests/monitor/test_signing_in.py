@@ -70,6 +70,12 @@ def test_a_token_for_one_queue_gets_pages_that_work(site: Site, stranger: Page, 
     links = stranger.get_by_role("navigation", name="Pages").get_by_role("link")
     names = ["Jobs", "Upcoming", "Queues", "Schedules"]
     expect(links).to_have_text(names)
+    errors: list[Exception] = []
+    stranger.on("pageerror", lambda error: errors.append(error))
+    site.run("limit", "waiting", str(900 + len(pattern)))
+    expect(stranger.locator("#live")).to_contain_text(str(900 + len(pattern)))
+    site.run("limit", "waiting", "none")
+    assert not errors
     for name in names:
         links.filter(has_text=name).click()
         expect(stranger.locator("h1")).to_have_text(name)

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from tidelog.admin.limit_texts import own_limits, spelled
 from tidelog.client.building.checking import check_queue
 from tidelog.monitor.key_commands import execute_for_key
-from tidelog.monitor.pages.queue_limits import read_limit
+from tidelog.monitor.pages.queue_limits import read_limit, store
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, action
 from tidelog.monitor.security.access import Scope
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from tidelog_events.instants import Instant
     from tidelog_events.jsontext import Json
     from tidelog_events.key_controls import KeyControls
+    from tidelog_projections.projection import Projection
     from tidelog_projections.read.queues import QueueLoad
 
 _MAX_KEYS: Final = 20
@@ -92,20 +93,19 @@ async def change_key(page: Page) -> Response:
     value = read_limit(
         LimitName.RATE if name == "rate" else LimitName.LIMIT, form.get("value", ""), "", label
     )
-    stored = spelled(value or 1 if name == "weight" else value)
-    found = await (await page.connections.projection()).read(keys.controls_of, [(queue, key)])
-    current = _seen(KeyLoad(key, 0, found[queue, key]).own, name)
-    if current != form.get("seen"):
-        raise Problem(409, f"Nothing was stored. {label} had been changed to {current} meanwhile.")
-    if current == stored:
-        return page.back(f"{label}: {current}, as before.")
-    fields = {
+
+    async def stored(projection: Projection) -> str:
+        found = await projection.read(keys.controls_of, [(queue, key)])
+        return _seen(KeyLoad(key, 0, found[queue, key]).own, name)
+
+    fields: dict[str, Json] = {
         "queue": queue,
         "concurrency_key": key,
         name: to_wire(value) if isinstance(value, Rate) else value,
     }
-    [reply] = await execute_for_key(page.connections, page.visit.access, SetKey, fields)
-    return page.back(f"{label}: changed from {current} to {stored}.", (reply.partition, reply.sequence))
+    return await store(
+        page, label, stored, spelled(value or 1 if name == "weight" else value), SetKey, fields
+    )
 
 
 async def _pause_or_resume(page: Page, queue: str, key: str, verb: str) -> Response:

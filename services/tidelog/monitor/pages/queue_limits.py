@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from tidelog.admin.limit_texts import spelled
 from tidelog.client.building.checking import check_queue
+from tidelog.inspection.lag import wait_until_fresh
 from tidelog.monitor.operations import execute
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, action
@@ -20,7 +21,10 @@ from tidelog_events.wire import to_wire
 from tidelog_projections.read import queues
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from tidelog_events.jsontext import Json
+    from tidelog_projections.projection import Projection
 
 LABELS: Final = {
     LimitName.LIMIT: "Jobs at once",
@@ -73,17 +77,40 @@ async def change_limit(page: Page) -> Response:
         raise Problem(404, "There is no such limit.")
     queue, name = check_queue(path["queue"]), LimitName(path["name"])
     value = read_limit(name, form.get("value", ""), form.get("burst", ""), LABELS[name])
-    found = await (await page.connections.projection()).read(queues.loads, None, queue)
-    current = spelled((found[0].settings.limits if found else Limits()).value_of(name))
-    if current != form.get("seen"):
-        raise Problem(409, f"Nothing was stored. {LABELS[name]} had been changed to {current} meanwhile.")
-    if current == spelled(value):  # the command would refill the tokens of a rate
-        return page.back(f"{LABELS[name]}: {current}, as before.")
+
+    async def stored(projection: Projection) -> str:
+        found = await projection.read(queues.loads, None, queue)
+        return spelled((found[0].settings.limits if found else Limits()).value_of(name))
+
     fields = {"queue": queue, **_command_fields(value)}
-    reply = await execute(page.connections, page.visit.access, _COMMANDS[name], fields)
-    return page.back(
-        f"{LABELS[name]}: changed from {current} to {spelled(value)}.", (reply.partition, reply.sequence)
-    )
+    return await store(page, LABELS[name], stored, spelled(value), _COMMANDS[name], fields)
+
+
+async def store(
+    page: Page,
+    label: str,
+    stored: Callable[[Projection], Awaitable[str]],
+    new: str,
+    cls: type[commands.Command],
+    fields: dict[str, Json],
+) -> Response:
+    """Send the command that sets a value of the page's queue, unless the `stored` one speaks against it.
+
+    While Postgres is behind, that value is unknown. The command is then sent, since limits are for incidents.
+    """
+    connections, queue = page.connections, check_queue(page.request.path_params["queue"])
+    projection, topic = await connections.projection(), connections.settings.topics.transitions
+    if await wait_until_fresh(await connections.log(), topic, projection, queue):
+        notice = f"{label}: set to {new}. Postgres is behind, so this page may still show an older value."
+    else:
+        current = await stored(projection)
+        if current != page.visit.form.get("seen"):
+            raise Problem(409, f"Nothing was stored. {label} had been changed to {current} meanwhile.")
+        if current == new:  # the command would refill the tokens of a rate
+            return page.back(f"{label}: {current}, as before.")
+        notice = f"{label}: changed from {current} to {new}."
+    reply = await execute(connections, page.visit.access, cls, fields)
+    return page.back(notice, (reply.partition, reply.sequence))
 
 
 def read_limit(name: LimitName, text: str, burst: str, label: str) -> LimitValue:

@@ -58,7 +58,7 @@ function showFreshness(problem) {
 function showProblems() {
   const number = document.getElementById("problems")?.value ?? "";
   const badge = document.getElementById("badge");
-  if (badge.textContent === number) return;
+  if (!badge || badge.textContent === number) return;  // a user who may not see Now has no badge
   badge.textContent = number;
   document.title = (number ? `(${number}) ` : "") + document.title.replace(/^\(\d+\) /, "");
   const icon = document.querySelector("link[rel=icon]");
