@@ -113,6 +113,9 @@ def test_a_saga_in_an_outage_is_seen_from_the_front_page_until_it_recovers(shop,
     hotel.locator("summary").click()
     expect(hotel.locator("dd.error")).to_have_text([re.compile("the hotel is offline")] * 3)
     expect_usable(page)
+    for label in ("Cancel", "Stop in any state"):
+        form = page.locator("form", has=page.get_by_role("button", name=label, exact=True))
+        expect(form).to_have_attribute("data-confirm", re.compile("is not undone: .*charge-card"))
     assert re.search(r"book-hotel +step +retrying +3 .*offline", printed(shop, "steps", "trips/1"))
 
     (shop.installation.folder / "down-hotel").unlink()

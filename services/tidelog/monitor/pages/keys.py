@@ -37,7 +37,7 @@ _UNFINISHED: Final = (JobState.SCHEDULED, JobState.AWAITING_PARENT, JobState.LEA
 
 
 class KeyField(NamedTuple):
-    """The form of one control. It sends `seen` back, so that it overwrites no newer value."""
+    """The form of one control. It sends `seen` back, so that `store` can notice a newer value."""
 
     name: str
     label: str
@@ -82,7 +82,7 @@ def _seen(own: KeyControls | None, name: str) -> str:
 
 @action("/queues/{queue}/keys/{name}", scope=Scope.QUEUES)
 async def change_key(page: Page) -> Response:
-    """Pause or resume a key, or store one of its values unless somebody else has changed that meanwhile."""
+    """Pause or resume a key, or store one of its values."""
     path, form = page.request.path_params, page.visit.form
     queue, name, key = check_queue(path["queue"]), path["name"], form.get("key", "")
     if name in ("pause", "resume"):

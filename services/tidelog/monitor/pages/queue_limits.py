@@ -48,7 +48,7 @@ class LimitField(NamedTuple):
     """One limit, as its form shows it.
 
     Attributes:
-        seen: the whole value. The form sends it back, so that it overwrites no newer one.
+        seen: the whole value. The form sends it back, so that `store` can notice a newer one.
         value: the same, without the burst.
         burst: empty if it equals the rate's limit. None unless this is a rate.
     """
@@ -71,7 +71,7 @@ def limit_fields(limits: Limits) -> list[LimitField]:
 
 @action("/queues/{queue}/limits/{name}", scope=Scope.QUEUES)
 async def change_limit(page: Page) -> Response:
-    """Store one limit, unless it is unchanged, or somebody else has changed it since the user saw it."""
+    """Store one limit of a queue."""
     path, form = page.request.path_params, page.visit.form
     if path["name"] not in LimitName:
         raise Problem(404, "There is no such limit.")
@@ -94,14 +94,18 @@ async def store(
     cls: type[commands.Command],
     fields: dict[str, Json],
 ) -> Response:
-    """Send the command that sets a value of the page's queue, unless the `stored` one speaks against it.
+    """Send the command that sets a value of the page's queue, unless it is set already.
 
-    While Postgres is behind, that value is unknown. The command is then sent, since limits are for incidents.
+    It is refused if somebody else has changed the `stored` value since the user saw it. While Postgres is
+    behind, that value is unknown. The command is then sent, since limits are for incidents.
     """
     connections, queue = page.connections, check_queue(page.request.path_params["queue"])
     projection, topic = await connections.projection(), connections.settings.topics.transitions
     if await wait_until_fresh(await connections.log(), topic, projection, queue):
-        notice = f"{label}: set to {new}. Postgres is behind, so this page may still show an older value."
+        notice = (
+            f"{label}: set to {new}. Postgres is behind, so this may have replaced a colleague's newer "
+            "value, and the page may still show an older one. There is no need to send it again."
+        )
     else:
         current = await stored(projection)
         if current != page.visit.form.get("seen"):
