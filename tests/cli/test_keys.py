@@ -43,7 +43,10 @@ def test_keys_are_listed_with_their_jobs_and_controls(running: Installation) -> 
 def test_a_key_is_paused_in_all_queues(running: Installation) -> None:
     running.enqueue("w", "suspended/1", None, "--concurrency-key", "initech")
     running.run("keys", "--all-queues", "--key", "initech", "--pause", "--actor", "ann")
-    assert list(listed(running, "--all-queues")) == ["initech"]
+    running.enqueue("w", "suspended-too/1", None, "--concurrency-key", "initech", "--delay", "3600")
+    running.enqueue("w", "suspended/2", None, "--concurrency-key", "paying")
+    counts = {key: (each["waiting"], each["due"]) for key, each in listed(running, "--all-queues").items()}
+    assert counts == {"initech": (2, 1)}
     assert "paused in all queues by ann" in running.run("keys", "suspended").stdout
     here = running.run("keys", "suspended", "--key", "initech", "--resume")
     assert "still holds its jobs in all queues" in here.stderr

@@ -142,10 +142,13 @@ class KeyList(NamedTuple):
     total: int
 
 
-_JOBS: Final = "SELECT job_id, concurrency_key, state_ordinal, at FROM tidelog.jobs j WHERE queue = $1 AND "
-_ALL_JOBS: Final = f"{_JOBS}({_SCHEDULED} OR {_AWAITING} OR {_LEASED})"
+_JOBS: Final = "SELECT job_id, concurrency_key, state_ordinal, at FROM tidelog.jobs j"
+_OPEN: Final = f"({_SCHEDULED} OR {_AWAITING} OR {_LEASED})"
+_ALL_JOBS: Final = f"{_JOBS} WHERE queue = $1 AND {_OPEN}"
+_SUSPENDED_JOBS: Final = f"""{_JOBS} WHERE {_OPEN}
+    AND concurrency_key COLLATE "C" IN (SELECT concurrency_key FROM tidelog.key_controls WHERE queue = $1)"""
 _SAMPLED_JOBS: Final = " UNION ".join(
-    f"({_JOBS}{which} ORDER BY at {order} LIMIT {SAMPLE})"
+    f"({_JOBS} WHERE queue = $1 AND {which} ORDER BY at {order} LIMIT {SAMPLE})"
     for which in (f"{_SCHEDULED} AND at <= $2", f"{_SCHEDULED} AND at > $2", _AWAITING, _LEASED)
     for order in ("ASC", "DESC")
 )
@@ -179,13 +182,14 @@ async def busiest_keys(
 
     Args:
         connection: any.
-        queue: a queue, or `ALL_QUEUES` for the keys that are paused in all of them.
+        queue: a queue, or `ALL_QUEUES` for the keys that are paused in all of them, with all their jobs.
         now: decides which jobs are due.
         limit: the most keys to return.
         key: only this one.
-        is_sample: count only a `SAMPLE` of the due, the later, the other waiting and the running jobs.
+        is_sample: count only a `SAMPLE` of a queue's due, later, other waiting and running jobs.
     """
-    query = _KEYS.format(jobs=_SAMPLED_JOBS if is_sample else _ALL_JOBS)
+    of_queue = _SAMPLED_JOBS if is_sample else _ALL_JOBS
+    query = _KEYS.format(jobs=_SUSPENDED_JOBS if queue == ALL_QUEUES else of_queue)
     rows: list[Any] = await connection.fetch(query, queue, now, storable(key), limit)
     controls = await controls_of(connection, ((queue, row["key"]) for row in rows))
     keys = [

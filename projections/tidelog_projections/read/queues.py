@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.identity import QueueName, queue_of
+from tidelog_events.identity import ALL_QUEUES, QueueName, queue_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.limits import estimate_tokens
 from tidelog_events.states import STATE_ORDINALS, JobState
@@ -304,7 +304,7 @@ SELECT queue FROM tidelog.queues WHERE NOT fair AND key_limit IS NULL AND key_ra
         SELECT queue FROM ({_RECENT_JOBS}) AS j WHERE concurrency_key IS NOT NULL AND member_of IS NULL AND (
             SELECT worker_id FROM tidelog.job_transitions t WHERE t.job_id = j.job_id AND ordinal = 0
         ) IS NULL
-    ) AND NOT EXISTS (SELECT FROM tidelog.key_controls k WHERE k.queue = queues.queue)
+    ) AND NOT EXISTS (SELECT FROM tidelog.key_controls k WHERE k.queue IN (queues.queue, '{ALL_QUEUES}'))
 ORDER BY queue
 """
 

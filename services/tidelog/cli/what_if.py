@@ -122,11 +122,12 @@ def _print(found: WhatIf) -> None:
             (
                 each.key or "(all others)",
                 f"{each.recorded.attempts:,}",
-                *map("{} → {}".format, _cells(each.recorded), _cells(each.simulated), strict=True),
+                *map("{} → {}".format, _cells(each.unchanged), _cells(each.simulated), strict=True),
             )
             for each in found.keys
         ]
         print_line("")
+        print_line("Each key, simulated unchanged → what if:")
         print_table(names, rows, right=names[1:])
     print_line("")
     for note in found.notes:

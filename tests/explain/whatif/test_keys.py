@@ -1,6 +1,7 @@
 """A what-if for one key on real roles, whose controls were set before the period and have changed since."""
 
 import asyncio
+import re
 from datetime import UTC, datetime
 
 import orjson
@@ -49,13 +50,19 @@ async def test_the_client_and_the_command_try_another_limit_for_one_key(postgres
             log=postgres_dsn, postgres=postgres_dsn, prefix=site.settings.prefix
         )
         period = "--since", since.isoformat(), "--until", until.isoformat()
-        options = "--queue", "mail", "--key", "acme", "--key-limit", str(JOBS), "--json"
-        printed = orjson.loads((await run_command(installation, "what-if", *period, *options)).stdout)
+        command = "what-if", *period, "--queue", "mail", "--key", "acme", "--key-limit"
+        printed = orjson.loads((await run_command(installation, *command, str(JOBS), "--json")).stdout)
+        table = (await run_command(installation, *command, "1")).stdout
 
     acme = found.keys[0]
     assert (acme.key, acme.recorded.longest) == ("acme", usage.longest_wait_seconds)
     assert found.recorded.waiting == found.unchanged.waiting == 1
     # Under the recorded limit, the last job has waited for all others. Without it, only for the pause.
     assert same.keys[0].simulated.p50 > acme.simulated.p50 + SECONDS
+    assert acme.unchanged == same.keys[0].unchanged == same.keys[0].simulated
     assert acme.simulated.longest >= SECONDS
     assert printed["keys"][0]["simulated"]["p50"] == acme.simulated.p50
+    # The limit that the key already had shows no gain, however well the model fits.
+    [row] = [line for line in table.splitlines() if line.lstrip().startswith("acme")]
+    pairs = re.findall(r"([\d.]+ \w+) → ([\d.]+ \w+)", row)
+    assert [before == after for before, after in pairs] == [True] * 3

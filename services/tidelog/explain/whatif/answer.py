@@ -89,6 +89,7 @@ class KeyWaits:
 
     key: str | None
     recorded: Waits
+    unchanged: Waits
     simulated: Waits
 
 
@@ -196,7 +197,7 @@ def compare(recording: Recording, question: Question, progress: Progress) -> Wha
         recorded=before,
         unchanged=again,
         simulated=_scenario(simulated, slots),
-        keys=list(_by_key(recorded, simulated, question)),
+        keys=list(_by_key(recorded, unchanged, simulated, question)),
         notes=[*_warnings(recording, before.waits.p95, again.waits.p95), *_ASSUMPTIONS],
     )
 
@@ -207,18 +208,19 @@ def _scenario(run: Run, slots: int) -> Scenario:
     )
 
 
-def _by_key(recorded: Run, simulated: Run, question: Question) -> Iterator[KeyWaits]:
+def _by_key(recorded: Run, unchanged: Run, simulated: Run, question: Question) -> Iterator[KeyWaits]:
+    runs = recorded, unchanged, simulated
     busiest = nlargest(_MAX_KEYS, filter(None, recorded.waits), key=lambda key: len(recorded.waits[key]))
     if (change := question.key_change) is not None:
         busiest = list(dict.fromkeys([change.concurrency_key, *busiest]))
     for key in busiest:
-        yield KeyWaits(key, Waits.of(recorded.waits.get(key, ())), Waits.of(simulated.waits.get(key, ())))
+        yield KeyWaits(key, *(Waits.of(run.waits.get(key, ())) for run in runs))
     if busiest and recorded.waits.keys() - busiest:
-        before, after = (
+        rest = (
             Waits.of(wait for key, waits in run.waits.items() if key not in busiest for wait in waits)
-            for run in (recorded, simulated)
+            for run in runs
         )
-        yield KeyWaits(None, before, after)
+        yield KeyWaits(None, *rest)
 
 
 def _warnings(recording: Recording, recorded: float, unchanged: float) -> Iterator[str]:

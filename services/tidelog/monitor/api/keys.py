@@ -86,7 +86,7 @@ async def list_keys(
 async def list_paused_keys(
     request: Request, _access: Viewer, key: Annotated[str | None, _KEY] = None, limit: _Limit = DEFAULT_PAGE
 ) -> Response:
-    """The concurrency keys that are paused in all queues. Their jobs are not counted."""
+    """The concurrency keys that are paused in all queues, with their jobs in all of them."""
     return await _list(request, ALL_QUEUES, key, limit)
 
 
