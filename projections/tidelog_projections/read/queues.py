@@ -304,7 +304,10 @@ SELECT queue FROM tidelog.queues WHERE NOT fair AND key_limit IS NULL AND key_ra
         SELECT queue FROM ({_RECENT_JOBS}) AS j WHERE concurrency_key IS NOT NULL AND member_of IS NULL AND (
             SELECT worker_id FROM tidelog.job_transitions t WHERE t.job_id = j.job_id AND ordinal = 0
         ) IS NULL
-    ) AND NOT EXISTS (SELECT FROM tidelog.key_controls k WHERE k.queue IN (queues.queue, '{ALL_QUEUES}'))
+        GROUP BY queue HAVING NOT bool_or(concurrency_key COLLATE "C" IN (
+            SELECT concurrency_key FROM tidelog.key_controls WHERE queue = '{ALL_QUEUES}'
+        ))
+    ) AND NOT EXISTS (SELECT FROM tidelog.key_controls k WHERE k.queue = queues.queue)
 ORDER BY queue
 """
 

@@ -111,6 +111,8 @@ async def test_an_inherited_key_in_a_queue_without_limits_is_no_problem(session)
 
     await session.client.get(await session.client.enqueue("w", queue="mail", concurrency_key="acme"))
     assert ignored in await messages(session)
+    await session.client.pause_key("*", "another")
+    assert ignored in await messages(session)
     await session.client.pause_key("*", "acme")
     assert ignored not in await messages(session)
 

@@ -41,7 +41,7 @@ class PastJob:
         attempts: those that ended in the period, even with a snooze or a durable wait.
         failed_attempts: those of them that failed, or whose lease expired.
         wait_seconds: how long the job was due before these attempts started, in total.
-        work_seconds: how long these attempts held their leases, in total. That exceeds the handler's time.
+        work_seconds: how long these attempts lasted for the engine, in total. The handler's time is less.
     """
 
     job_id: JobId
