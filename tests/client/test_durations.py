@@ -16,6 +16,7 @@ from tidelog.testing import Harness, WorkerSettings
 
 REFERENCE = Path(__file__).parents[2] / "scripts" / "docs_site" / "api"
 NOT_DURATIONS = {"jitter", "now"}
+MADE_BY_TIDELOG = tidelog.TidelogError | tidelog.Batch | tidelog.PastJob | tidelog.KeyUsage
 MINUTE = timedelta(minutes=1)
 
 
@@ -31,7 +32,7 @@ def public_parameters():
         functions = [found]
         if inspect.isclass(found):
             members = inspect.getmembers(found, inspect.isfunction)
-            if issubclass(found, tidelog.TidelogError | tidelog.Batch):  # only Tidelog creates these
+            if issubclass(found, MADE_BY_TIDELOG):
                 members = [(key, member) for key, member in members if key != "__init__"]
             functions = [member for key, member in members if key == "__init__" or not key.startswith("_")]
         for function in filter(inspect.isfunction, functions):
