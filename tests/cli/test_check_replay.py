@@ -370,6 +370,7 @@ def check(shop, monkeypatch, capfd):
     def run(release, *options, as_json=True):
         monkeypatch.setenv("RELEASE", release)
         effects.write_text("")
+        options += ("--other-queue", "*")  # other tests share the installation
         try:
             done = shop.run("check", "replayed:app", "--days", "0", *options, *["--json"] * as_json)
         finally:

@@ -214,7 +214,8 @@ def test_paging(running: Installation) -> None:
     assert "cannot search archived jobs" in running.run(*search, "--archived").stderr
     too_long = running.run("jobs", "--arguments", "a b c d e f")
     assert (too_long.exit_code, "--arguments: a search has at most 5 words" in too_long.stderr) == (2, True)
-    assert "without spaces" in running.run(*arguments, "--arguments", "n = 1").stderr
+    assert [job["job_id"] for job in running.json(*arguments, "--arguments", "n = 1")["jobs"]] == ["pages/1"]
+    assert "No job has all these words" in running.run(*arguments, "--arguments", "n=77").stderr
     assert "limit is 0" in running.run("jobs", "--arguments", "n=1", "--limit", "0").stderr
 
 

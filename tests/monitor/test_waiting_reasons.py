@@ -64,7 +64,7 @@ async def test_more_workers_are_advised_only_if_they_would_help(
     assert any("more workers" in each.sentence for each in reasons) == (advice == "more workers")
 
     found = await inspect(postgres_dsn, retry_seconds=1)
-    [finding] = judge_queues(found.queues, {partition: workers}, now, keys=found.late_keys)
+    [finding] = judge_queues(found.queues, {partition: workers}, now, late=found.late)
     if advice is None:
         assert finding.health is Health.OK
     else:

@@ -239,9 +239,7 @@ async def jobs(
     if next_page is not None:
         print_message(f"There may be more jobs. To show them, repeat the command with --after {next_page}")
     elif arguments and not rows and after is None:
-        print_message(
-            "No job has all these words. Write NAME=VALUE without spaces. Encrypted jobs are not searched."
-        )
+        print_message("No job has all these words. Encrypted jobs are not searched.")
 
 
 def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:

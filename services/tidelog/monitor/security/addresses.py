@@ -16,6 +16,7 @@ def announced(access_file: Path, host: str, port: int) -> Iterator[None]:
     """Record the address of a monitor while the block runs."""
     path = access_file.with_name(f"{access_file.name}.{port}.address")
     with suppress(OSError):
+        path.touch(0o600)
         path.write_text(f"{host}:{port}", encoding="utf-8")
     try:
         yield
