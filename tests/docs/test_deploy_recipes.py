@@ -114,6 +114,10 @@ def test_running_roles_follow_a_password_that_is_renewed_late(provider: Provider
     provider.renew()
     with site.start("up", "shop:app", "--no-monitor") as up:
         up.expect("Tidelog is up")
+        # The worker connects just after that line, and a wrong password at its start ends the command.
+        site.enqueue("greet", "greetings/first", {"name": "Bob"})
+        wait_until_shown(site, "greetings/first")
+        assert site.ended("greetings/first")["state"] == "Succeeded"
         provider.rotate(SIGNED_URL)
         provider.close_connections()
         up.expect("password authentication failed")
