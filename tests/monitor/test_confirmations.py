@@ -50,18 +50,18 @@ def test_a_job_that_ends_under_an_open_question_is_left_alone(site: Site, tab: P
 
 
 def test_a_job_that_keeps_changing_can_be_stopped(site: Site, tab: Page) -> None:
-    enqueue(site, "greet", "greetings/restless", {"name": "\x1b[31mred"}, "--max-attempts", "9")
+    enqueue(site, "greet", "greetings/restless", {"name": "\x1b[31mred"}, "--max-attempts", "25")
 
-    def fail_once_more() -> None:
-        wait_until(lambda: (found := job(site, "greetings/restless"))["attempt"] and not found["lease_owner"])
-        before = job(site, "greetings/restless")["attempt"]
-        site.run("reschedule", "greetings/restless")
-        wait_until(lambda: job(site, "greetings/restless")["attempt"] > before)
+    def hurry() -> int:
+        with site.installation.start("reschedule", "greetings/restless") as process:
+            process.end()  # it is refused if the job's own retry has just begun
+        return job(site, "greetings/restless")["attempt"]
 
-    fail_once_more(), fail_once_more()
+    wait_until(lambda: hurry() > 2)
     tab.goto("/jobs/greetings/restless")
     tab.get_by_role("button", name="Stop in any state").click()
-    fail_once_more()
+    asked_at = job(site, "greetings/restless")["attempt"]
+    wait_until(lambda: hurry() > asked_at)
     confirm(tab)
     wait_until(lambda: job(site, "greetings/restless")["state"] == "Cancelled")
 
