@@ -61,29 +61,26 @@ nav:
       - quick-start.md
       - kafka.md
       - concepts.md
+      - guarantees.md
       - glossary.md
       - coming-from.md
-      - systems.md
       - changelog.md
-  - How to:
-      - how-to/index.md
+  - Guides:
       - Write handlers:
-          - how-to/choosing-a-building-block.md
           - how-to/arguments.md
           - how-to/large-values.md
           - how-to/retries.md
+          - how-to/handlers.md
           - how-to/steps.md
           - how-to/calls.md
+          - how-to/undo.md
           - how-to/agents.md
           - how-to/progress.md
-          - how-to/resources.md
-          - how-to/middleware.md
-          - how-to/cpu-bound-jobs.md
           - how-to/chunks.md
           - how-to/testing.md
           - how-to/recipes.md
       - Decide when jobs run:
-          - how-to/later.md
+          - how-to/enqueueing.md
           - how-to/dependencies.md
           - how-to/batches.md
           - how-to/workflows.md
@@ -104,8 +101,8 @@ nav:
           - how-to/topics.md
           - how-to/encryption.md
       - Operate:
+          - how-to/workers.md
           - how-to/dashboard.md
-          - how-to/access.md
           - how-to/http-api.md
           - how-to/cancel-and-requeue.md
           - how-to/tags.md
@@ -115,13 +112,20 @@ nav:
           - how-to/logging-and-errors.md
           - how-to/metrics-and-traces.md
           - how-to/moving-to-kafka.md
-  - Production: [production.md, security.md, managed-kafka.md, deploying.md, scale.md, performance.md]
+  - Production:
+      - production.md
+      - security.md
+      - postgres.md
+      - managed-kafka.md
+      - deploying.md
+      - command-line.md
+      - scale.md
+      - performance.md
   - Runbooks:
       - runbooks/index.md
       - runbooks/jobs-do-not-run.md
       - runbooks/dead-letters.md
       - runbooks/a-bad-release-ran.md
-      - runbooks/remove-a-customer.md
       - runbooks/postgres-is-behind.md
       - runbooks/observer-is-stuck.md
       - runbooks/source-or-sink-is-stuck.md
@@ -134,7 +138,6 @@ nav:
       - reference/python.md
       - reference/errors.md
       - reference/testing.md
-      - command-line.md
       - reference/commands.md
       - reference/answers.md
       - reference/settings.md
@@ -143,41 +146,12 @@ nav:
       - reference/tables.md
       - reference/metrics.md
       - reference/kafka-acls.md
-  - Contract:
-      - contract.md
-      - For everyone:
-          - contract/jobs.md
-          - contract/queues.md
-          - contract/dependencies.md
-          - contract/schedules.md
-      - For Python:
-          - contract/job-types.md
-          - contract/client.md
-          - contract/handlers.md
-          - contract/chunks.md
-          - contract/following.md
-          - contract/in-process.md
-          - contract/durable.md
-          - contract/undo.md
-          - contract/django.md
-          - contract/observers.md
-          - contract/sources-and-sinks.md
-          - contract/large-values.md
-          - contract/testing.md
-      - For operators:
-          - contract/encryption.md
-          - contract/operations.md
-          - contract/postgres.md
-          - contract/recovery.md
-          - contract/upgrades.md
-          - contract/http.md
-          - contract/metrics.md
-      - For other languages:
-          - protocol.md
-          - contract/log.md
-          - contract/commands.md
-          - contract/events.md
-          - contract/steps.md
+  - Protocol:
+      - protocol/index.md
+      - protocol/log.md
+      - protocol/commands.md
+      - protocol/events.md
+      - protocol/steps.md
   - Inside:
       - architecture.md
       - adr/README.md

@@ -77,7 +77,7 @@ LEGAL_TRANSITIONS: frozenset[tuple[JobState | None, JobState]] = frozenset(
 
 @dataclass(slots=True, kw_only=True)
 class Folded:
-    """A JobRecord, field by field (docs/contract/events.md)."""
+    """A JobRecord, field by field (docs/protocol/events.md)."""
 
     job_id: JobId
     queue: QueueName

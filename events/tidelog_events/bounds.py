@@ -1,4 +1,4 @@
-"""The bounds of commands (docs/contract/commands.md). A value equal to its bound is valid."""
+"""The bounds of commands (docs/protocol/commands.md). A value equal to its bound is valid."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ SUSPECT_SECONDS = 1_800
 MAX_JSON_DEPTH = 512
 """Levels of nesting in one field."""
 MAX_REPLY_BYTES = 512 * 1024
-"""A larger reply is split (docs/contract/events.md). No array of commands or replies is larger."""
+"""A larger reply is split (docs/protocol/events.md). No array of commands or replies is larger."""
 MAX_EXACT_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""
 MAX_CONCURRENCY_LIMIT = MAX_EXACT_INTEGER

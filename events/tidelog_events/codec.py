@@ -2,7 +2,7 @@
 
 A record has one of them, or a JSON array of commands or of replies.
 
-Every release can read the events of all earlier ones (docs/contract/events.md). A reader skips
+Every release can read the events of all earlier ones (docs/protocol/events.md). A reader skips
 unknown types, and stops at an unknown version. Version 1 is written without a `version` field.
 """
 

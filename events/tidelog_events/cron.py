@@ -1,4 +1,4 @@
-"""Computes when a cron expression fires in a time zone (docs/contract/schedules.md).
+"""Computes when a cron expression fires in a time zone (docs/how-to/schedules.md).
 
 Changes of the clocks are handled as in Debian's cron. An expression is *fixed-time* if neither its minute nor
 its hour starts with a star:

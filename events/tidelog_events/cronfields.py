@@ -1,4 +1,4 @@
-"""Parses cron expressions, and finds the local times that match them (docs/contract/schedules.md).
+"""Parses cron expressions, and finds the local times that match them (docs/how-to/schedules.md).
 
 cronsim parses the fields and says which days match. Times are counted and searched here, because cronsim can
 only step from one to the next, and a year of ticks every second has 31 million of them.

@@ -1,4 +1,4 @@
-"""Validates the fields of commands, and describes them for the JSON Schema (docs/contract/commands.md).
+"""Validates the fields of commands, and describes them for the JSON Schema (docs/protocol/commands.md).
 
 The annotations in the class of a command say what each field accepts: `queue: Annotated[QueueName, QUEUE]`.
 """

@@ -1,4 +1,4 @@
-"""Names, ids, and the partitions of queues (docs/contract/commands.md).
+"""Names, ids, and the partitions of queues (docs/protocol/commands.md).
 
 A job id starts with the name of its queue, and a queue belongs to one partition. So the id is enough to find
 the partition of a job.

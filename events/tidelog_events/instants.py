@@ -1,4 +1,4 @@
-"""Times and durations: microseconds in memory, RFC 3339 and seconds in JSON (docs/contract/commands.md)."""
+"""Times and durations: microseconds in memory, RFC 3339 and seconds in JSON (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def later(instant: Instant, delay: Micros) -> Instant:
 
 
 def from_seconds(seconds: float) -> Micros:
-    """Convert seconds to a duration, rounded to microseconds (docs/contract/commands.md)."""
+    """Convert seconds to a duration, rounded to microseconds (docs/protocol/commands.md)."""
     if isinstance(seconds, int):
         return Micros(seconds * SECOND)
     return Micros(round(seconds * SECOND))

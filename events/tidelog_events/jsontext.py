@@ -1,4 +1,4 @@
-"""Parses and writes JSON as RFC 8259 defines it, with integers of any size (docs/contract/commands.md)."""
+"""Parses and writes JSON as RFC 8259 defines it, with integers of any size (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controls of one concurrency key, and how events change them (docs/contract/queues.md).
+"""The controls of one concurrency key, and how events change them (docs/how-to/tenants.md).
 
 The engine and the projector both use this code, so their records are the same.
 """

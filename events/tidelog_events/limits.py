@@ -1,4 +1,4 @@
-"""The limits of a queue as one value, which code declares (docs/contract/queues.md#declared-limits)."""
+"""The limits of a queue as one value, which code declares (docs/how-to/queues.md#declared-limits)."""
 
 from __future__ import annotations
 

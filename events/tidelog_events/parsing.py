@@ -1,4 +1,4 @@
-"""Parses and validates commands (docs/contract/commands.md)."""
+"""Parses and validates commands (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

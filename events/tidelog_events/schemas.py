@@ -2,7 +2,7 @@
 
 They are generated from the classes that encode and decode the messages, so they always match the code.
 Commands must not have unknown fields. Events and replies may have some, which readers must ignore
-(docs/contract/events.md).
+(docs/protocol/events.md).
 
 `python -m tidelog_events.schemas FOLDER` writes the files. The project keeps them in `docs/schemas`.
 """
@@ -65,7 +65,7 @@ def schemas() -> dict[str, Schema]:
 
 
 def command_schema() -> Schema:
-    """The commands that clients may send (docs/contract/commands.md).
+    """The commands that clients may send (docs/protocol/commands.md).
 
     Every valid command matches the schema. So do some invalid ones: with contradictions between fields, more
     than 32 distinct tags, more than 512 levels of nesting, or lone surrogates.
@@ -76,7 +76,7 @@ def command_schema() -> Schema:
 
 
 def transition_schema() -> Schema:
-    """The events of the log (docs/contract/events.md). Types that are not listed match, too."""
+    """The events of the log (docs/protocol/events.md). Types that are not listed match, too."""
     return _document(
         "transitions",
         "An event: the value of a record on `transitions`. Ignore types and fields that are not listed here.",
@@ -89,7 +89,7 @@ def transition_schema() -> Schema:
 
 
 def reply_schema() -> Schema:
-    """The replies of engines (docs/contract/events.md)."""
+    """The replies of engines (docs/protocol/events.md)."""
     invalid: Schema = {"result": {"const": Result.INVALID.value}}
     other: Schema = {"result": {"not": {"const": Result.INVALID.value}}}
     cases: list[tuple[type, Schema]] = [
@@ -110,7 +110,7 @@ def reply_schema() -> Schema:
 
 
 def record_schema() -> Schema:
-    """The JobRecord (docs/contract/events.md)."""
+    """The JobRecord (docs/protocol/events.md)."""
     return _document("job-record", "The current state of a job.", (JobRecord,), **_reference(JobRecord))
 
 

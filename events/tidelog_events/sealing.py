@@ -1,4 +1,4 @@
-"""Seals the result of a watched job for the client that enqueued the job (docs/contract/commands.md).
+"""Seals the result of a watched job for the client that enqueued the job (docs/protocol/commands.md).
 
 Every client may send any command and read all replies, but need not have the right to read outputs. So the
 `command_id` of an enqueue can be the digest of a secret, and only that secret gets and opens the result.

@@ -1,4 +1,4 @@
-"""The states of a job and their ordinals (docs/contract/events.md)."""
+"""The states of a job and their ordinals (docs/protocol/events.md)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ STATE_ORDINALS = {
     JobState.DEAD_LETTERED: 5,
     JobState.QUARANTINED: 6,
 }
-"""These numbers must never change, because databases contain them (docs/contract/events.md)."""
+"""These numbers must never change, because databases contain them (docs/protocol/events.md)."""
 
 TERMINAL_STATES = frozenset(state for state in JobState if state.is_terminal)
 WAITING_STATES = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})

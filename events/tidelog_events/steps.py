@@ -1,4 +1,4 @@
-"""The steps of a job and its waits, as commands, events and grants have them (docs/contract/steps.md)."""
+"""The steps of a job and its waits, as commands, events and grants have them (docs/protocol/steps.md)."""
 
 from __future__ import annotations
 

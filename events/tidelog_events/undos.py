@@ -1,4 +1,4 @@
-"""Reads a job's undos from its steps, for engines, workers and operators alike (docs/contract/undo.md).
+"""Reads a job's undos from its steps, for engines, workers and operators alike (docs/how-to/undo.md).
 
 A job that books a hotel and is then cancelled has these steps:
 

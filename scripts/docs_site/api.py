@@ -32,7 +32,7 @@ _SECTION: Final = re.compile(
     r"^(?P<title>[A-Z][\w ,]+):\n(?P<entries>(?:    .*\n|\n(?=    ))+)", re.MULTILINE
 )
 _ENTRY: Final = re.compile(r"^    (?! |\* )(?P<names>\*{0,2}\w[\w., *]*): ", re.MULTILINE)
-_CONTRACT: Final = re.compile(r" \(docs/contract/[\w-]+\.md\)")
+_CITED_PAGE: Final = re.compile(r" \(docs/[\w/-]+\.md\)")
 _LINE: Final = 90
 """Longer signatures get a line for each parameter."""
 _HIDDEN_PARAMETERS: Final = ("self", "cls", "edition")
@@ -200,7 +200,7 @@ def _source_if_opaque(default: object) -> object:
 
 def _docstring(documented: Any) -> str:
     """A docstring as Markdown: its sections become lists, except for an example."""
-    text = _CONTRACT.sub("", inspect.getdoc(documented) or "")
+    text = _CITED_PAGE.sub("", inspect.getdoc(documented) or "")
     return _SECTION.sub(_section, text + "\n")
 
 

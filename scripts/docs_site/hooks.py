@@ -14,7 +14,7 @@ from mkdocs.structure.pages import Page
 
 _ROOT = Path(__file__).parents[2]
 _LINK_TO_TEST = re.compile(r"\[`(?P<name>\w+)`\]\(\.\./(?P<file>tests/[\w/]+\.py)\)")
-_DETAILS = ("adr/", "changelog.md", "contract/", "reference/")
+_DETAILS = ("adr/", "changelog.md", "protocol/", "reference/")
 """The search ranks these pages lower, because their many headings would hide the guides.
 
 A match in a heading still beats any match in a text. So the name of a class finds the reference,

@@ -21,7 +21,7 @@ from tidelog.monitor.streams import MAX_STREAMS, MAX_USER_STREAMS
 _HEAD: Final = """\
 # HTTP routes and limits
 
-[The contract](../contract/http.md) has the rules of the HTTP API. This page is generated.
+[The contract](../how-to/dashboard.md#rules-and-limits) has the rules of the HTTP API. This page is generated.
 
 ## Routes
 

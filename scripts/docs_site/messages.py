@@ -31,13 +31,13 @@ _BOUNDS: Final = {
 _INTRODUCTION: Final = """\
 # Messages
 
-The fields of all messages on the public topics. [The contract](../contract.md) says what they mean. Fields
+The fields of all messages on the public topics. [The contract](../guarantees.md) says what they mean. Fields
 without a dot may be absent. This page is generated from the JSON Schemas and the code.
 """
 _REFUSALS: Final = """\
 ## Refusals
 
-A command without `reply_to` [goes to `rejects`](../contract/log.md#which-commands-go-to-rejects) with these
+A command without `reply_to` [goes to `rejects`](../protocol/log.md#which-commands-go-to-rejects) with these
 results, unless it cancels a job that is already cancelled:
 """
 

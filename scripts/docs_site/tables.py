@@ -35,7 +35,7 @@ _INTRODUCTION: Final = """\
 # Tables
 
 The tables and views of the Postgres schema `tidelog`. They are stable for reading: names and meanings stay
-([contract](../contract/postgres.md)), and columns may be added. Do not write to them. This page is
+([contract](../postgres.md)), and columns may be added. Do not write to them. This page is
 generated from the SQL files.
 """
 

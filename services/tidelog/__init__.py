@@ -1,4 +1,4 @@
-"""Owns: event-sourced background jobs, and the names that applications import (docs/contract/client.md).
+"""Owns: event-sourced background jobs, and the names that applications import (docs/how-to/enqueueing.md).
 May use: `tidelog_events`, `tidelog_postgres` and `tidelog_projections`.
 Start at: `app.py`.
 

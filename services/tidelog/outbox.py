@@ -1,4 +1,4 @@
-"""Enqueues jobs in a transaction of the application (docs/contract/client.md).
+"""Enqueues jobs in a transaction of the application (docs/how-to/transactions.md).
 
 If the transaction is rolled back, the job never existed. Works with the connections of asyncpg, psycopg,
 SQLAlchemy and Django.

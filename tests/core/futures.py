@@ -30,7 +30,7 @@ _LATER = 15 * 24 * 3_600 * SECOND
 
 
 def forget_what_no_takeover_keeps(state: PartitionState) -> None:
-    """Drop the parked claims, watches, next calls and turns of keys (docs/contract/queues.md)."""
+    """Drop the parked claims, watches, next calls and turns of keys (docs/protocol/index.md)."""
     state.next_calls.clear()
     state.watches.clear()
     for queue in list(state.parking.queues.values()):

@@ -1,4 +1,4 @@
-"""What failures keep, stated from the events of all partitions (docs/contract/jobs.md#what-a-repair-needs).
+"""What failures keep, stated from the events of all partitions (docs/how-to/history.md#what-a-repair-needs).
 
 It gives each job the first and the last instant of its purge. The two are equal unless the events leave a
 doubt: they do not say which of several failed parents has cancelled a job, or when a message arrived.

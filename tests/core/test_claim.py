@@ -1,4 +1,4 @@
-"""Claims: grants, parked claims, and replies that are split (docs/contract/queues.md)."""
+"""Claims: grants, parked claims, and replies that are split (docs/how-to/queues.md)."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ class TestParking:
 
 
 def replies_to(command: WireObject, *before: WireObject) -> list[WireObject]:
-    """The replies to a command, which are split if one would be too large (docs/contract/events.md)."""
+    """The replies to a command, which are split if one would be too large (docs/protocol/events.md)."""
     script = Script()
     script.do_all(0, before)
     replies = script.do(0, command).replies

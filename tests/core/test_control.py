@@ -1,4 +1,4 @@
-"""Repeated commands of operators (docs/contract/events.md)."""
+"""Repeated commands of operators (docs/protocol/events.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parents in the same partition (docs/contract/dependencies.md)."""
+"""Parents in the same partition (docs/how-to/dependencies.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Enqueue: repeats, the order of the checks, and the state of a new job (docs/contract/dependencies.md)."""
+"""Enqueue: repeats, the order of the checks, and the state of a new job (docs/how-to/dependencies.md)."""
 
 from __future__ import annotations
 

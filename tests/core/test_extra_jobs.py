@@ -1,4 +1,4 @@
-"""What the cases cannot show about extra jobs: held decisions, and takeovers (docs/contract/queues.md)."""
+"""What the cases cannot show about extra jobs: held decisions, and takeovers (docs/how-to/workers.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases: the fence, renewals and expiry (docs/contract/jobs.md)."""
+"""Leases: the fence, renewals and expiry (docs/how-to/workers.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outcomes of a report (docs/contract/commands.md)."""
+"""The outcomes of a report (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tidelog replay`: its input, its output and the order of timers (docs/contract/testing.md)."""
+"""`tidelog replay`: its input, its output and the order of timers (docs/how-to/testing.md)."""
 
 from __future__ import annotations
 

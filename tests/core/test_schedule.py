@@ -1,4 +1,4 @@
-"""Schedules: definitions, ticks and triggers (docs/contract/schedules.md)."""
+"""Schedules: definitions, ticks and triggers (docs/how-to/schedules.md)."""
 
 from __future__ import annotations
 

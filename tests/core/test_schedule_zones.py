@@ -1,4 +1,4 @@
-"""Schedules after an upgrade of the time zone data (docs/contract/schedules.md)."""
+"""Schedules after an upgrade of the time zone data (docs/how-to/schedules.md)."""
 
 from __future__ import annotations
 

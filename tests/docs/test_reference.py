@@ -19,7 +19,6 @@ from tidelog_events.transitions import TRANSITION_CLASSES, JobTransition
 from tidelog_projections.projection import Projection
 
 HOW_TO = ROOT / "docs" / "how-to"
-CONTRACT = "../contract/*.md"
 INTERNAL = {"renewed_until", "added_tags", "client_id", "pending", "close"}
 """Members that no how-to page has to mention."""
 SHORT_NAMES = {"pause", "resume", "limit", "limit_keys", "limit_rate"}
@@ -68,10 +67,11 @@ def test_state_diagram_shows_exactly_the_legal_steps() -> None:
     assert state_diagram.FILE.read_text(encoding="utf-8") == state_diagram.draw()
 
 
-def test_contract_names_every_command_result_and_transition() -> None:
-    contract = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/contract/*.md"))
+def test_the_rules_name_every_command_result_and_transition() -> None:
+    pages = [*ROOT.glob("docs/protocol/*.md"), *HOW_TO.glob("*.md")]
+    rules = "".join(page.read_text(encoding="utf-8") for page in pages)
     names = [*COMMANDS_BY_TYPE, *Result, *(cls.TYPE for cls in TRANSITION_CLASSES)]
-    assert [name for name in names if f"`{name}`" not in contract] == []
+    assert [name for name in names if f"`{name}`" not in rules] == []
 
 
 def public(cls: type) -> set[str]:
@@ -86,11 +86,8 @@ def public(cls: type) -> set[str]:
         (public(Harness) - public(Client) - SHORT_NAMES, ["testing.md"]),
         ({f"`Harness.{name}`" for name in public(Harness)}, ["../reference/testing.md"]),
         (public(ObserverContext), ["observers.md"]),
-        (
-            public(StrictContext),
-            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "calls.md", CONTRACT],
-        ),
-        (public(Client), ["*.md", CONTRACT, "../concepts.md", "../coming-from.md"]),
+        (public(StrictContext), ["*.md", "../protocol/*.md"]),
+        (public(Client), ["*.md", "../concepts.md", "../coming-from.md"]),
     ],
     ids=["why", "timeline", "Harness", "Harness in the reference", "ObserverContext", "contexts", "Client"],
 )

@@ -63,9 +63,11 @@ def client(shop):
         yield opened
 
 
-def follow(shop, runbook):
+def follow(shop, runbook, section=None):
     """Run the commands of a runbook. A list of unfinished jobs is repeated until it is empty."""
-    page = (ROOT / "docs/runbooks" / runbook).read_text(encoding="utf-8")
+    page = (ROOT / "docs" / runbook).read_text(encoding="utf-8")
+    if section:
+        page = page.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     for words in map(shlex.split, re.findall(r"^tidelog (.+)", page, re.MULTILINE)):
         if words[0] == "jobs" and "Leased" in words:
             wait_until(lambda words=words: not shop.json(*words)["jobs"])
@@ -84,7 +86,7 @@ def test_after_the_runbook_for_dead_letters_the_report_of_a_batch_has_run(shop, 
     dependent = client.enqueue("report", queue="billing", parents=[batch])
     wait_until(lambda: len(shop.events(members[-1])) == 3 and all(map(shop.ended, members[:2])))
     (shop.folder / "outage").unlink()
-    follow(shop, "dead-letters.md")
+    follow(shop, "runbooks/dead-letters.md")
     assert [shop.ended(job_id)["state"] for job_id in (batch, dependent)] == ["Succeeded"] * 2
     assert "no dead-lettered or quarantined jobs" in shop.run("doctor", "--only", "failures").output
 
@@ -95,7 +97,7 @@ def test_a_removed_customer_has_all_refunds_and_no_jobs(shop, client):
         for number, customer in enumerate(["42", "42", "43"])
     )
     wait_until(lambda: shop.job(waiting)["wait"] and shop.job(other)["wait"] and shop.ended(dead))
-    follow(shop, "remove-a-customer.md")
+    follow(shop, "how-to/tenants.md", "Remove a tenant")
     assert sorted(path.name for path in shop.folder.glob("refunded-*")) == ["refunded-0", "refunded-1"]
     assert shop.json("jobs", "--tag", "customer=42")["jobs"] == []
     assert shop.job(other)["state"] == "Scheduled"

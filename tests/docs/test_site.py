@@ -100,10 +100,9 @@ def test_the_search_splits_words_at_punctuation() -> None:
     assert {"DLQ", "DoNotRetry", "on_cancel", "0.7.0"} <= set(words)
 
 
-def test_every_guide_is_in_the_index_of_the_guides() -> None:
-    folder = ROOT / "docs/how-to"
-    listed = {path for path, _ in LINK.findall((folder / "index.md").read_text(encoding="utf-8"))}
-    assert {page.name for page in folder.glob("*.md")} - listed == {"index.md"}
+def test_every_guide_is_on_the_first_page() -> None:
+    listed = {path for path, _ in LINK.findall((ROOT / "docs/index.md").read_text(encoding="utf-8"))}
+    assert {f"how-to/{page.name}" for page in ROOT.glob("docs/how-to/*.md")} - listed == set()
 
 
 @pytest.fixture(scope="module")
@@ -133,7 +132,7 @@ def test_site_is_built_and_loads_nothing_from_other_hosts(site: Path) -> None:
 
 FIRST_RESULTS = {
     "how-to/retries": ["retry", "retries", "backoff", "timeout", "how do I retry a job"],
-    "how-to/later": ["delay", "later", "delay a job"],
+    "how-to/enqueueing": ["delay", "later", "delay a job"],
     "how-to/schedules": ["cron", "schedule", "periodic", "recurring", "every night"],
     "how-to/queues": ["priority", "rate limit", "concurrency", "pause"],
     "how-to/keys": ["unique", "duplicate", "debounce"],
@@ -142,7 +141,7 @@ FIRST_RESULTS = {
     "how-to/testing": ["test"],
     "how-to/cancel-and-requeue": ["cancel", "requeue"],
     "how-to/progress": ["progress"],
-    "how-to/middleware": ["middleware"],
+    "how-to/handlers": ["middleware"],
     "how-to/dashboard": ["dashboard"],
     # The guides must not hide the pages that answer these searches.
     "kafka": ["Kafka"],

@@ -1,4 +1,4 @@
-"""Cron expressions and time zones (docs/contract/schedules.md). See also `tests/cases/12-schedules.json`."""
+"""Cron expressions and time zones (docs/how-to/schedules.md). See also `tests/cases/12-schedules.json`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names, ids and partitions (docs/contract/commands.md)."""
+"""Names, ids and partitions (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Times, durations and retry delays (docs/contract/commands.md)."""
+"""Times, durations and retry delays (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

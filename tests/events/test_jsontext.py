@@ -1,4 +1,4 @@
-"""JSON (docs/contract/commands.md)."""
+"""JSON (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

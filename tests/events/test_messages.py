@@ -1,4 +1,4 @@
-"""Messages as JSON, and their compatibility with earlier and later releases (docs/contract/events.md)."""
+"""Messages as JSON, and their compatibility with earlier and later releases (docs/protocol/events.md)."""
 
 from __future__ import annotations
 

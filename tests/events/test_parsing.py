@@ -1,4 +1,4 @@
-"""Validation of commands (docs/contract/commands.md)."""
+"""Validation of commands (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

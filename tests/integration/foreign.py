@@ -1,4 +1,4 @@
-"""Clients that are not Tidelog's: librdkafka, JSON and docs/contract.md.
+"""Clients that are not Tidelog's: librdkafka, JSON and docs/guarantees.md.
 
 Nothing of Tidelog is imported here. So what works here works in any language.
 """
@@ -154,7 +154,7 @@ class CommandSender:
 
 
 class ForeignWorker:
-    """Claims, renews and reports jobs (docs/contract/commands.md)."""
+    """Claims, renews and reports jobs (docs/protocol/commands.md)."""
 
     def __init__(self, sender: CommandSender, worker_id: str | None = None) -> None:
         self.worker_id = worker_id or f"foreign-{uuid4().hex}"

@@ -1,4 +1,4 @@
-"""Other programs can read the tables of docs/contract/postgres.md with SQL."""
+"""Other programs can read the tables of docs/postgres.md with SQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The archive of purged jobs (docs/contract/postgres.md). `test_random_stories` proves it complete."""
+"""The archive of purged jobs (docs/postgres.md). `test_random_stories` proves it complete."""
 
 from __future__ import annotations
 

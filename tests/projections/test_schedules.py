@@ -1,4 +1,4 @@
-"""Schedules and their skipped ticks in Postgres (docs/contract/postgres.md)."""
+"""Schedules and their skipped ticks in Postgres (docs/postgres.md)."""
 
 from __future__ import annotations
 

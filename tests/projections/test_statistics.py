@@ -1,4 +1,4 @@
-"""Statistics of queues and workers, counted from events (docs/contract/postgres.md)."""
+"""Statistics of queues and workers, counted from events (docs/postgres.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tables contain (docs/contract/postgres.md)."""
+"""What the tables contain (docs/postgres.md)."""
 
 from __future__ import annotations
 

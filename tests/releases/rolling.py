@@ -1,6 +1,6 @@
 """Deploys this tree over the last release, goes back, and goes forward again, while jobs run.
 
-It does so with single roles and with `tidelog up`, as docs/contract/upgrades.md promises.
+It does so with single roles and with `tidelog up`, as docs/runbooks/upgrading.md promises.
 Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
 """
 

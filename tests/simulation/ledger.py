@@ -126,7 +126,7 @@ class PartitionFold:
         self.backlog = Backlog()
 
     def taken_over(self, backlog_end):
-        """A new engine does not know whose turn it was (docs/contract/queues.md)."""
+        """A new engine does not know whose turn it was (docs/how-to/tenants.md)."""
         self.backlog_end = backlog_end
         self.checker.served = {queue: {} for queue in self.checker.served}
 

@@ -1,4 +1,4 @@
-"""Tidelog without the calls that macOS and Windows lack. These tests run on Linux: see docs/systems.md."""
+"""Tidelog without the calls that macOS and Windows lack. These tests run on Linux."""
 
 import asyncio
 import os

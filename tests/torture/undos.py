@@ -1,4 +1,4 @@
-"""Checks the rule of docs/contract/undo.md in the events of one job.
+"""Checks the rule of docs/how-to/undo.md in the events of one job.
 
 A job that has recorded undos becomes Cancelled only after they have succeeded, newest first and after its
 open and failed children have ended, and its handler never runs again. `CallAudit` checks that the recorded

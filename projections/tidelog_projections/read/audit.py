@@ -1,4 +1,4 @@
-"""Who changed what: the tables `audit` and `erasures` (docs/contract/postgres.md)."""
+"""Who changed what: the tables `audit` and `erasures` (docs/postgres.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups of failures: jobs of one type that failed for the same reason (docs/contract/postgres.md)."""
+"""Groups of failures: jobs of one type that failed for the same reason (docs/postgres.md)."""
 
 from __future__ import annotations
 

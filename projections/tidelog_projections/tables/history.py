@@ -1,4 +1,4 @@
-"""The history of jobs: which transitions are kept (docs/contract/postgres.md), and where."""
+"""The history of jobs: which transitions are kept (docs/postgres.md), and where."""
 
 from __future__ import annotations
 

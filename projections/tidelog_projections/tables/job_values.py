@@ -1,4 +1,4 @@
-"""The table `job_values`, into which workers write what handlers emit (docs/contract/following.md).
+"""The table `job_values`, into which workers write what handlers emit (docs/how-to/progress.md).
 
 It needs no exact fence. Followers read in the order of leases, and the first row of a lease withdraws the
 values of every step that has no record. So whatever a stale worker adds is either skipped or withdrawn.

@@ -1,4 +1,4 @@
-"""Counts and durations by queue, job type and minute, in `queue_activity` (docs/contract/postgres.md)."""
+"""Counts and durations by queue, job type and minute, in `queue_activity` (docs/postgres.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts events for the view `workers` (docs/contract/postgres.md), in the table behind it."""
+"""Counts events for the view `workers` (docs/postgres.md), in the table behind it."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class WorkerChanges:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerRow:
-    """A row of the view `workers` (docs/contract/postgres.md).
+    """A row of the view `workers` (docs/postgres.md).
 
     Attributes:
         first_seen, last_seen: when it first and last got a job, or sent a heartbeat or report that changed

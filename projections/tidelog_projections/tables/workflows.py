@@ -1,4 +1,4 @@
-"""Workflows: how far each one is, and its jobs (docs/contract/dependencies.md).
+"""Workflows: how far each one is, and its jobs (docs/how-to/workflows.md).
 
 | query | result |
 |---|---|

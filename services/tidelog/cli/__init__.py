@@ -1,4 +1,4 @@
-"""Owns: the command line: options, printing and exit codes (docs/contract/operations.md).
+"""Owns: the command line: options, printing and exit codes (docs/command-line.md).
 May use: every package except `django` and `testing`.
 Start at: `commands.py`, which lists the commands.
 """

@@ -1,4 +1,4 @@
-"""Reads the files of `--env-file` (docs/contract/operations.md#environment-files).
+"""Reads the files of `--env-file` (docs/command-line.md#environment-files).
 
 python-dotenv parses the lines and expands their references, from top to bottom. It never raises, so this
 module refuses what would give a setting a value that its author did not mean. Messages quote no part of a

@@ -292,7 +292,7 @@ async def _history_from_log(settings: Settings, job_id: JobId, *, as_json: bool)
 
 
 def _row(event: Mapping[str, Json]) -> tuple[str, ...]:
-    """The table row for an event (docs/contract/events.md). The event may be of an unknown type."""
+    """The table row for an event (docs/protocol/events.md). The event may be of an unknown type."""
     return (
         _text(event, "ordinal"),
         _text(event, "at"),

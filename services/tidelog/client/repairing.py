@@ -1,4 +1,4 @@
-"""Repairs a workflow job by job, and says which jobs it has left (docs/contract/dependencies.md)."""
+"""Repairs a workflow job by job, and says which jobs it has left (docs/how-to/workflows.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies of jobs that have ended (docs/contract/client.md).
+"""Copies of jobs that have ended (docs/how-to/cancel-and-requeue.md).
 
 The id of a copy follows from the original job and a generation, even if the copy is made from another copy.
 So a rerun may be repeated, even after its copies have ended and match its filters.

@@ -25,7 +25,7 @@ from tidelog_events.states import SCHEDULED
 class Installation:
     """Decides commands and fires timers. The caller sets the time.
 
-    Methods yield outputs as they are decided, in the order of docs/contract/testing.md. Consume them all
+    Methods yield outputs as they are decided, in the order of docs/how-to/testing.md. Consume them all
     before the next call.
 
     Args:

@@ -1,4 +1,4 @@
-"""`tidelog replay`: runs commands on virtual time, without any service (docs/contract/testing.md)."""
+"""`tidelog replay`: runs commands on virtual time, without any service (docs/how-to/testing.md)."""
 
 from __future__ import annotations
 

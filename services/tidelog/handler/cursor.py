@@ -1,4 +1,4 @@
-"""The cursor of one attempt: a value that it saves without a round trip (docs/contract/steps.md)."""
+"""The cursor of one attempt: a value that it saves without a round trip (docs/protocol/steps.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options that a job type gives to each of its jobs (docs/contract/job-types.md)."""
+"""The options that a job type gives to each of its jobs (docs/how-to/job-types.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an attempt has emitted and withdrawn, until its worker writes it (docs/contract/following.md)."""
+"""What an attempt has emitted and withdrawn, until its worker writes it (docs/how-to/progress.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`JobType`: what the producers and the workers of a job share (docs/contract/job-types.md)."""
+"""`JobType`: what the producers and the workers of a job share (docs/how-to/job-types.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`every`, `daily`, `weekly` and `monthly` return cron expressions (docs/contract/schedules.md).
+"""`every`, `daily`, `weekly` and `monthly` return cron expressions (docs/how-to/schedules.md).
 
 Cron steps start again with each minute, hour and day: `*/7` in the minutes means 0, 7, …, 56 and then 0, four
 minutes later. Intervals that would be uneven are rejected.

@@ -1,4 +1,4 @@
-"""`Template`: derives a key or a tag from the arguments of a job (docs/contract/job-types.md#templates)."""
+"""`Template`: derives a key or a tag from the arguments of a job (docs/how-to/job-types.md#templates)."""
 
 from __future__ import annotations
 

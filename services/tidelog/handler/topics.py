@@ -1,4 +1,4 @@
-"""`Source` and `Sink`: the Kafka topics of a job type (docs/contract/sources-and-sinks.md)."""
+"""`Source` and `Sink`: the Kafka topics of a job type (docs/how-to/topics.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The exceptions by which a handler waits without a worker (docs/contract/durable.md).
+"""The exceptions by which a handler waits without a worker (docs/how-to/steps.md).
 
 They do not derive from `Exception`, so that `except Exception` does not mistake a wait for a failure.
 """

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class JobLogEvent:
-    """An event of a job (docs/contract/events.md), of any type and version.
+    """An event of a job (docs/protocol/events.md), of any type and version.
 
     Attributes:
         incarnation: 1 for the first job with this id that the log holds, 2 for the next one, and so on.

@@ -1,4 +1,4 @@
-"""The headers of a record of `commands` that engines heed (docs/contract/commands.md#headers).
+"""The headers of a record of `commands` that engines heed (docs/protocol/commands.md#headers).
 
 An engine refuses a field that it does not know, but ignores such a header. So the fields that workers
 send, and that engines of 0.11.0 lack, travel in a header. That needs no negotiation, and holds even if such

@@ -1,4 +1,4 @@
-"""The topics of an installation (docs/contract/log.md): names, settings, and checks of existing topics."""
+"""The topics of an installation (docs/protocol/log.md): names, settings, and checks of existing topics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The name, labels and meaning of every metric (docs/contract/metrics.md)."""
+"""The name, labels and meaning of every metric (docs/how-to/metrics-and-traces.md)."""
 
 from __future__ import annotations
 

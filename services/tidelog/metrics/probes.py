@@ -1,4 +1,4 @@
-"""What `/healthz` and `/readyz` answer at the address of `--metrics` (docs/contract/metrics.md).
+"""What `/healthz` and `/readyz` answer at the address of `--metrics` (docs/how-to/metrics-and-traces.md).
 
 Each role runs a `Probe` on the event loop that does its own work, never on one that runs handlers. Liveness
 is only that this loop turns, so no outage can fail it. Readiness is checked in the background, so a

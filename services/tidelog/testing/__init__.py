@@ -1,4 +1,4 @@
-"""Owns: the harness, which tests an application in memory and on virtual time (docs/contract/testing.md).
+"""Owns: the harness, which tests an application in memory and on virtual time (docs/how-to/testing.md).
 May use: `app.py`, the worker, `client` and `core`, but no engine and no adapter of the log.
 Start at: `harness.py`.
 """

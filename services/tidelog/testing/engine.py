@@ -120,7 +120,7 @@ class VirtualEngine:
         return [] if job is None or job.journal is None else job.journal.records()
 
     def script(self) -> list[bytes]:
-        """All commands so far, as input for `tidelog replay` (docs/contract/testing.md)."""
+        """All commands so far, as input for `tidelog replay` (docs/how-to/testing.md)."""
         lines = [
             b'{"at":%s,"command":%s}' % (orjson.dumps(format_instant(at)), raw) for at, raw in self._script
         ]

@@ -1,4 +1,4 @@
-"""`Harness`: runs an application on virtual time, in memory (docs/contract/testing.md)."""
+"""`Harness`: runs an application on virtual time, in memory (docs/how-to/testing.md)."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def wall_clock() -> Instant:
 
 
 class PartitionClock:
-    """The time of one partition, which never goes back (docs/contract/jobs.md).
+    """The time of one partition, which never goes back (docs/protocol/log.md).
 
     It is the host's time, unless the partition is ahead, because an earlier host's clock was fast. Then it
     runs at half speed until the host has caught up, so waits take twice as long. If it stood still, a clock

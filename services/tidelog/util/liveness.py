@@ -1,4 +1,4 @@
-"""Which processes of this host respond, and which have died (docs/contract/jobs.md#dead-processes).
+"""Which processes of this host respond, and which have died (docs/how-to/workers.md#dead-processes).
 
 Each holds a lock on a file in the temporary folder, and updates the file's time. The system releases the lock
 when the process ends, even if it is killed.

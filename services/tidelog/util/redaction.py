@@ -1,4 +1,4 @@
-"""Removes credentials from errors before they are stored, logged or shown (docs/contract/handlers.md).
+"""Removes credentials from errors that are stored, logged or shown (docs/how-to/logging-and-errors.md).
 
 The messages may come from anyone, so redaction takes linear time: every pattern begins with a fixed word,
 looks a bounded distance ahead for a value, and then consumes that value without backtracking.

@@ -4,6 +4,6 @@ Start at: `codec.py`.
 
 A value is encrypted first and stored afterwards, so the store holds envelopes and needs no keys. Engines and
 projectors see envelopes and references, which are JSON like any other value
-(docs/contract/encryption.md and docs/contract/large-values.md).
+(docs/how-to/encryption.md and docs/how-to/large-values.md).
 `admin/sweeper.py` deletes the large values that nothing needs.
 """

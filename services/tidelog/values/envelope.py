@@ -1,4 +1,4 @@
-"""The envelope: an encrypted value as JSON (docs/contract/encryption.md).
+"""The envelope: an encrypted value as JSON (docs/how-to/encryption.md).
 
 Each value is encrypted with a key of its own, derived from a salt of 24 bytes. So the nonce can be constant.
 AES-GCM with one key and random nonces is safe for 2**32 values, which a busy installation writes in days.

@@ -1,4 +1,4 @@
-"""`ctx.on_cancel`: each rule and each limit of docs/contract/undo.md."""
+"""`ctx.on_cancel`: each rule and each limit of docs/how-to/undo.md."""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The envelope as docs/contract/encryption.md describes it, without any code of Tidelog."""
+"""The envelope as docs/how-to/encryption.md describes it, without any code of Tidelog."""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""`Catalog`: what an application adds to its jobs, and what a wire name means (docs/contract/job-types.md).
+"""`Catalog`: what an application adds to its jobs, and what a wire name means (docs/how-to/job-types.md).
 
 A client, a handler and a declared schedule know their application. The outbox and `NewJob` do not, so the
 catalogs of the process are kept here too.

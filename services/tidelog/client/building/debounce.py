@@ -1,4 +1,4 @@
-"""`Debounce`: one run for a burst of changes (docs/contract/queues.md#debounces)."""
+"""`Debounce`: one run for a burst of changes (docs/how-to/keys.md#debounces)."""
 
 from __future__ import annotations
 

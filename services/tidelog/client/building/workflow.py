@@ -1,4 +1,4 @@
-"""`Workflow`: jobs that wait for each other, started together (docs/contract/dependencies.md)."""
+"""`Workflow`: jobs that wait for each other, started together (docs/how-to/workflows.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Client.follow`: the status and the values of a job while it runs (docs/contract/following.md).
+"""`Client.follow`: the status and the values of a job while it runs (docs/how-to/progress.md).
 
 A follower with a cursor also reads an outline of the earlier rows, because they decide what a later one
 withdraws. It reads a page only when its caller asks for more, so nothing piles up for a slow reader.

@@ -186,7 +186,7 @@ def generations(by_id: Mapping[str, JobT]) -> list[list[JobT]]:
     """Split jobs into generations: parents first, then their children, and so on.
 
     A child is sent after its parents were accepted, because otherwise an engine may not know them
-    (docs/contract/dependencies.md). Parents that are not among them are ignored. Jobs of a generation keep
+    (docs/how-to/dependencies.md). Parents that are not among them are ignored. Jobs of a generation keep
     their order.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Keeps a large call only a little ahead of the engines (docs/contract/client.md#many-jobs-at-once).
+"""Keeps a large call only a little ahead of the engines (docs/how-to/enqueueing.md#many-jobs-at-once).
 
 All other commands of a partition wait behind those that the call has put into the log. So the call holds its
 next chunk back while an engine is too many chunks behind. It sends one chunk for each round trip, so a limit

@@ -1,4 +1,4 @@
-"""What operators do to jobs (docs/contract/jobs.md)."""
+"""What operators do to jobs (docs/how-to/cancel-and-requeue.md)."""
 
 from __future__ import annotations
 

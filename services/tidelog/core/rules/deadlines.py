@@ -1,4 +1,4 @@
-"""Deadlines: no attempt of a job starts at or after its deadline (docs/contract/jobs.md).
+"""Deadlines: no attempt of a job starts at or after its deadline (docs/how-to/order-and-deadlines.md).
 
 Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires a limited number of timers
 at once, so claims also skip overdue jobs.

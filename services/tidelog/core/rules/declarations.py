@@ -1,4 +1,4 @@
-"""Removes the schedules that an application's code no longer declares (docs/contract/schedules.md).
+"""Removes the schedules that an application's code no longer declares (docs/how-to/schedules.md).
 
 A schedule belongs to whoever has put it last, and stores which workers of that application declare it. It is
 removed when one of these workers declares others, and none that declares this one is left. So during a

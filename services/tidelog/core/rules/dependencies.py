@@ -1,4 +1,4 @@
-"""What the end of a job does to the jobs that wait (docs/contract/dependencies.md).
+"""What the end of a job does to the jobs that wait (docs/how-to/dependencies.md).
 
 Dependents in the same partition are resolved in the decision that ends the parent. For those in other
 partitions, the two partitions exchange messages (docs/architecture.md#4-parents-in-other-partitions).

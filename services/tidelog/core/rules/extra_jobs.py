@@ -1,4 +1,4 @@
-"""The jobs that a claim gets beyond its `max_jobs` (docs/contract/queues.md#extra-jobs).
+"""The jobs that a claim gets beyond its `max_jobs` (docs/how-to/workers.md#extra-jobs).
 
 The worker starts the jobs of a claim in the order of their leases, and each only once the log has so many
 outcomes that fewer than `max_jobs` earlier ones are still leased. So when the time to start is over, the log

@@ -1,4 +1,4 @@
-"""Follow-ups: jobs that are enqueued in the same decision as a success (docs/contract/dependencies.md).
+"""Follow-ups: jobs that are enqueued in the same decision as a success (docs/how-to/batches.md).
 
 Follow-ups for other partitions are sent there as messages. Their enqueue is never pending, because their only
 parent can be the job that has succeeded.

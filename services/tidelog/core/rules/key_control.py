@@ -1,4 +1,4 @@
-"""The pause, limit, rate and weight of one concurrency key (docs/contract/queues.md#controls-for-one-key)."""
+"""The pause, limit, rate and weight of one concurrency key (docs/how-to/tenants.md#controls-for-one-key)."""
 
 from __future__ import annotations
 

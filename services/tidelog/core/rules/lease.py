@@ -1,4 +1,4 @@
-"""Checks, renews and expires leases (docs/contract/jobs.md)."""
+"""Checks, renews and expires leases (docs/how-to/workers.md)."""
 
 from __future__ import annotations
 

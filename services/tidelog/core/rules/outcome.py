@@ -1,4 +1,4 @@
-"""Applies the outcomes that workers report (docs/contract/commands.md)."""
+"""Applies the outcomes that workers report (docs/protocol/commands.md)."""
 
 from __future__ import annotations
 

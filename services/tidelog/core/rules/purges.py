@@ -1,4 +1,4 @@
-"""Purges the jobs whose time is over (docs/contract/jobs.md#retention).
+"""Purges the jobs whose time is over (docs/how-to/history.md#retention).
 
 A job that was kept for a repair first asks its `Keeper`, which may have failed again meanwhile, or may run.
 While a question to another partition is open, the job has no timer. A takeover asks again.

@@ -1,4 +1,4 @@
-"""Pauses of queues (docs/contract/queues.md). `queue_limits.py` has their limits."""
+"""Pauses of queues (docs/how-to/queues.md). `queue_limits.py` has their limits."""
 
 from __future__ import annotations
 

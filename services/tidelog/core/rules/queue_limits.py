@@ -1,4 +1,4 @@
-"""The limits of queues: what workers declare, and what operators set instead (docs/contract/queues.md).
+"""The limits of queues: what workers declare, and what operators set instead (docs/how-to/queues.md).
 
 Each limit has the strictest of its declared values, unless an operator has overridden it. The events
 `concurrency_limit_set` and its like carry the value that is in effect, whatever its origin. `limits_declared`

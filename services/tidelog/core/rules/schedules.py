@@ -1,4 +1,4 @@
-"""Puts, pauses, removes and triggers schedules, and handles their ticks (docs/contract/schedules.md).
+"""Puts, pauses, removes and triggers schedules, and handles their ticks (docs/how-to/schedules.md).
 
 One decision handles all ticks that a schedule has missed. This is fast after any outage, because missed ticks
 are counted without computing each one.

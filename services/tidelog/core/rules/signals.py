@@ -1,4 +1,4 @@
-"""Signals: a job waits until an event outside Tidelog lets it run (docs/contract/dependencies.md)."""
+"""Signals: a job waits until an event outside Tidelog lets it run (docs/how-to/dependencies.md)."""
 
 from __future__ import annotations
 

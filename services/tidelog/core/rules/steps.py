@@ -1,4 +1,4 @@
-"""Steps, the cursor, and the waits of handlers (docs/contract/steps.md).
+"""Steps, the cursor, and the waits of handlers (docs/protocol/steps.md).
 
 A sleep, a signal and a timeout are steps too. The value of a name is recorded once and never changes, so
 whichever comes first wins.

@@ -1,4 +1,4 @@
-"""Tells waiting clients that a job has ended, in the transaction that ends it (docs/contract/commands.md).
+"""Tells waiting clients that a job has ended, in the transaction that ends it (docs/protocol/commands.md).
 
 Watches are only in memory, and the oldest make room for new ones. A client whose watch was forgotten sends it
 again, and also asks Postgres.

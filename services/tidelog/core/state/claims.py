@@ -1,4 +1,4 @@
-"""What a partition remembers about claims, and which parked claim is served next (docs/contract/queues.md).
+"""What a partition remembers about claims, and which parked claim is served next (docs/protocol/index.md).
 
 Nothing here is stored, so it does not survive a takeover.
 """

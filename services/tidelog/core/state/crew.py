@@ -1,6 +1,6 @@
 """The live workers of a queue, and the jobs that each of them must leave to the others.
 
-Nothing here is stored. A worker leaves jobs to others for two reasons (docs/contract/queues.md):
+Nothing here is stored. A worker leaves jobs to others for two reasons (docs/how-to/workers.md):
 
 - It has no handler for their type, and another live worker may have one. If none has, every worker gets the
   job, so that one of them quarantines it.

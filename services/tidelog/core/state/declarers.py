@@ -1,4 +1,4 @@
-"""Which workers of an application are still there to declare its schedules (docs/contract/schedules.md).
+"""Which workers of an application are still there to declare its schedules (docs/how-to/schedules.md).
 
 Silence is counted in the declarations of other workers, and not in seconds. So nobody counts as gone after an
 outage of the log or of the engine, or while the application has no workers at all.

@@ -1,4 +1,4 @@
-"""Lets a child run in the slot of its caller (docs/contract/queues.md#inherited-keys).
+"""Lets a child run in the slot of its caller (docs/how-to/tenants.md#inherited-keys).
 
 A caller keeps its lease while a step runs beside its calls. Under a limit of one for their common key, it
 would shut out its own child. So one child of each leased caller is a *guest*, for which the limit does not

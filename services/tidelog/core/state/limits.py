@@ -1,4 +1,4 @@
-"""What the limits of a queue allow: an exact token bucket, and the demand (docs/contract/queues.md)."""
+"""What the limits of a queue allow: an exact token bucket, and the demand (docs/how-to/queues.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lines of the jobs that have an order key (docs/contract/queues.md#order-keys)."""
+"""The lines of the jobs that have an order key (docs/how-to/order-and-deadlines.md#order-keys)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long ended jobs are kept, and which of them to purge now (docs/contract/jobs.md).
+"""How long ended jobs are kept, and which of them to purge now (docs/how-to/history.md).
 
 A queue may declare its own retention time, which its settings hold. An engine of 0.11.0 ignores that time,
 and may drop it. So a job whose time is longer than the engine's also gets a *promise*: a keeper that names

@@ -38,7 +38,7 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
 
 
 def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:
-    """The id of a triggered job (docs/contract/schedules.md)."""
+    """The id of a triggered job (docs/how-to/schedules.md)."""
     return JobId(f"{schedule_id}{_TRIGGER_MARK}{name}")
 
 

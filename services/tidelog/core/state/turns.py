@@ -1,4 +1,4 @@
-"""Chooses the next job of a queue by its concurrency key (docs/contract/queues.md).
+"""Chooses the next job of a queue by its concurrency key (docs/how-to/tenants.md).
 
 A queue with fair turns, or a rate or weight for any key, moves its due jobs into a *lane* for each key. A
 heap has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and

@@ -1,4 +1,4 @@
-"""The question about a period, and its answers (docs/contract/client.md#the-past-from-the-log)."""
+"""The question about a period, and its answers (docs/how-to/history.md#the-past-from-the-log)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Owns: the steps, waits, calls and branches of `StrictContext` (docs/contract/durable.md).
+"""Owns: the steps, waits, calls and branches of `StrictContext` (docs/how-to/steps.md).
 May use: the rest of `handler`, except for its contexts. It reads no frame and no private name of asyncio.
 Start at: `steps.py`, then `scheduler.py`. Skip `old_data.py`, which reads the records of earlier releases.
 

@@ -1,4 +1,4 @@
-"""`ctx.on_cancel`: records an undo, and runs the undos of a cancelled job (docs/contract/undo.md)."""
+"""`ctx.on_cancel`: records an undo, and runs the undos of a cancelled job (docs/how-to/undo.md)."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
 
 @describes(TransitionRow)
 class StepView:
-    """A transition in the history of a job: a row of `job_transitions` (docs/contract/postgres.md)."""
+    """A transition in the history of a job: a row of `job_transitions` (docs/postgres.md)."""
 
 
 @describes(ControlRequest)

@@ -1,4 +1,4 @@
-"""The clock that an engine believes (docs/contract/jobs.md#time).
+"""The clock that an engine believes (docs/protocol/log.md#time).
 
 A partition's time never goes back, so a single reading that is a year ahead would do harm for years. So the
 log's server must confirm the host's clock, at a takeover and after each jump. The monotonic clock alone could

@@ -1,4 +1,4 @@
-"""Runs the lifespan of an application around a worker (docs/contract/handlers.md)."""
+"""Runs the lifespan of an application around a worker (docs/how-to/handlers.md)."""
 
 from __future__ import annotations
 

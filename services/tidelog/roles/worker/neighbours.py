@@ -1,4 +1,4 @@
-"""Tells the engines of the workers on this host that have died (docs/contract/jobs.md#dead-processes)."""
+"""Tells the engines of the workers on this host that have died (docs/how-to/workers.md#dead-processes)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds what a value loses on its way through JSON (docs/contract/client.md).
+"""Finds what a value loses on its way through JSON (docs/how-to/arguments.md).
 
 `==` alone would not do. It can miss a lost time zone, compares private attributes, and knows
 nothing about classes without `__eq__`. Messages name places and types, never values, which may be secret.

@@ -1,4 +1,4 @@
-"""Keeps apart the jobs that may kill their process (docs/contract/handlers.md#crashes).
+"""Keeps apart the jobs that may kill their process (docs/how-to/workers.md#crashes).
 
 The leases of a dead process expire together, so one claim gets its jobs again, and they would die together
 until none has an attempt left. A *suspect* is a job that has lost two leases in a row. Most suspects are

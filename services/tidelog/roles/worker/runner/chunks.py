@@ -1,4 +1,4 @@
-"""Gathers attempts into chunks, and decides when each chunk may call its handler (docs/contract/chunks.md).
+"""Gathers attempts into chunks, and decides when each chunk may call its handler (docs/how-to/chunks.md).
 
 Each attempt has its own task, in which it joins a chunk in place of calling the handler. An attempt never
 leaves during a call for it. So no job is retried, and no slot is free, while the call still works.
