@@ -27,7 +27,7 @@ async def fulfil(ctx: StrictContext, order: int) -> None:
 
 @pytest.mark.parametrize("is_charging", [False, True])
 async def test_the_refund_of_a_cancelled_order_waits_for_its_charge(is_charging):
-    [lines] = (each.source for each in blocks_of(ROOT / "docs/how-to/undo.md") if "on_cancel" in each.source)
+    [lines] = (each.source for each in blocks_of(ROOT / "docs/how-to/undo.md") if "ctx.call(" in each.source)
     exec(SHOP + indent(lines, "    "), shop := {"__name__": __name__})  # noqa: S102 - a page of this repository
     async with Harness(shop["app"]) as h:
         await h.pause_queue("billing")
