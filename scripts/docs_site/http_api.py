@@ -21,7 +21,7 @@ from tidelog.monitor.streams import MAX_STREAMS, MAX_USER_STREAMS
 _HEAD: Final = """\
 # HTTP routes and limits
 
-[The contract](../how-to/dashboard.md#rules-and-limits) has the rules of the HTTP API. This page is generated.
+[HTTP API and MCP](../how-to/http-api.md#rules-and-limits) has the rules. This page is generated.
 
 ## Routes
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
+
+from scripts.docs_site.shared import Entry, in_code_font, shared_entries
 
 from tidelog.roles.engine.commit_batch import _REFUSED
 
@@ -31,8 +34,12 @@ _BOUNDS: Final = {
 _INTRODUCTION: Final = """\
 # Messages
 
-The fields of all messages on the public topics. [The contract](../guarantees.md) says what they mean. Fields
-without a dot may be absent. This page is generated from the JSON Schemas and the code.
+The fields of all messages on the public topics. [The protocol](../protocol/index.md) says what they mean.
+This page is generated from the JSON Schemas and the code.
+
+A heading in code font is the value of the message's field `type`, which is always present.
+Each part of the page begins with the fields that its messages share, and a message names those that it has.
+Its other fields are in its own table, where a field without a dot may be absent.
 """
 _REFUSALS: Final = """\
 ## Refusals
@@ -42,44 +49,97 @@ results, unless it cancels a job that is already cancelled:
 """
 
 
+@dataclass(frozen=True, slots=True)
+class _Shape:
+    """A message, or a type that messages contain.
+
+    Attributes:
+        title: the value of the field `type` if it is fixed, else the name of the type.
+        fields: all but a fixed `type`. The text of each is two cells: its type, and its default and notes.
+        required: the names of the fields that are always present.
+        values: the values of an enum, which has no fields.
+    """
+
+    title: str
+    description: str
+    fields: tuple[Entry, ...]
+    required: frozenset[str]
+    values: str
+
+
 def messages_page() -> str:
-    """Return a section for each schema, with a table for each of its types."""
+    """Return a part for each schema, with a section for each type that no earlier part has."""
     parts = [_INTRODUCTION]
+    headings: dict[_Shape, str] = {}
     for name, title in _SECTIONS.items():
         schema = json.loads((_SCHEMAS / f"{name}.json").read_text(encoding="utf-8"))
+        shapes = [_shape(shape, definition) for shape, definition in schema["$defs"].items()]
         parts.append(f"## {title}\n\nJSON Schema: [{name}.json](../schemas/{name}.json).\n")
-        parts.extend(_shape(shape, definition) for shape, definition in schema["$defs"].items())
+        if known := [_link(headings[shape]) for shape in shapes if shape in headings]:
+            parts.append(f"It also uses these types from above: {', '.join(known)}.\n")
+        new = [shape for shape in shapes if shape not in headings]
+        shared = shared_entries(field for shape in new for field in shape.fields)
+        if shared:
+            rows = "".join(f"| `{field.name}` | {field.text} |\n" for field in shared)
+            parts.append(f"| shared field | type | default and notes |\n|---|---|---|\n{rows}")
+        for shape in new:
+            # One name can have two shapes, since a command may leave out fields that an event always has.
+            is_taken = shape.title in headings.values()
+            headings[shape] = f"{shape.title} in {title.lower()}" if is_taken else shape.title
+            parts += [f"### {headings[shape]}\n", *_section(shape, shared, title)]
     parts += [_REFUSALS, *sorted(f"- `{result.value}`" for result in _REFUSED)]
     return "\n".join(parts)
 
 
-def _shape(name: str, definition: Schema) -> str:
-    head = f"### {_title(name, definition)}\n\n{definition.get('description', '')}\n"
-    if "enum" in definition:
-        return head + f"\n{_type(definition)}\n"
-    columns = "\n| field | always present | type | default and notes |\n|---|---|---|---|\n"
-    return head + columns + "\n".join(_rows(definition)) + "\n"
+def _section(shape: _Shape, shared: Collection[Entry], part: str) -> Iterator[str]:
+    yield f"{shape.description}\n"
+    if shape.values:
+        yield f"{shape.values}\n"
+    if names := [field.name for field in shape.fields if field in shared]:
+        groups = {
+            "always": [name for name in names if name in shape.required],
+            "optionally": [name for name in names if name not in shape.required],
+        }
+        listed = "; ".join(f"{how} {in_code_font(group)}" for how, group in groups.items() if group)
+        yield f"[Shared fields](#{_anchor(part)}): {listed}.\n"
+    if own := [field for field in shape.fields if field not in shared]:
+        rows = "".join(
+            f"| `{field.name}` | {'•' if field.name in shape.required else ''} | {field.text} |\n"
+            for field in own
+        )
+        yield f"| field | always present | type | default and notes |\n|---|---|---|---|\n{rows}"
 
 
-def _title(name: str, definition: Schema) -> str:
-    """Return the value of the field `type` if it is fixed, else the name of the type."""
-    properties = definition.get("properties")
-    kind = properties.get("type") if isinstance(properties, dict) else None
-    if isinstance(kind, dict) and "const" in kind:
-        return f"`{kind['const']}`"
-    return name
+def _link(heading: str) -> str:
+    return f"[{heading}](#{_anchor(heading)})"
 
 
-def _rows(definition: Schema) -> Iterator[str]:
+def _anchor(heading: str) -> str:
+    return heading.replace("`", "").replace(" ", "-").lower()
+
+
+def _shape(name: str, definition: Schema) -> _Shape:
     properties, required = definition.get("properties"), definition.get("required")
-    if not isinstance(properties, dict):
-        return
-    always = required if isinstance(required, list) else []
-    for field, value in properties.items():
-        if isinstance(value, dict):
-            default = f"`{json.dumps(value['default'])}`" if "default" in value else ""
-            notes = ". ".join(filter(None, [default, str(value.get("description", ""))]))
-            yield f"| `{field}` | {'•' if field in always else ''} | {_type(value)} | {notes} |"
+    title = name
+    fields: list[Entry] = []
+    for field, value in properties.items() if isinstance(properties, dict) else ():
+        match field, value:
+            case "type", {"const": str(fixed)}:
+                title = f"`{fixed}`"
+            case _, dict(schema):
+                fields.append(Entry(field, f"{_type(schema)} | {_notes(schema)}"))
+    return _Shape(
+        title,
+        description=str(definition.get("description", "")),
+        fields=tuple(fields),
+        required=frozenset(map(str, required if isinstance(required, list) else ())),
+        values=_type(definition) if "enum" in definition else "",
+    )
+
+
+def _notes(schema: Schema) -> str:
+    default = f"`{json.dumps(schema['default'])}`" if "default" in schema else ""
+    return ". ".join(filter(None, [default, str(schema.get("description", ""))]))
 
 
 def _type(schema: Schema) -> str:

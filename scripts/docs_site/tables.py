@@ -3,15 +3,33 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
+
+from scripts.docs_site.shared import in_code_font
 
 _SCHEMA: Final = Path(__file__).parents[2] / "projections" / "tidelog_projections" / "schema"
 _LOG_FUNCTIONS: Final = Path(__file__).parents[2] / "services/tidelog/log/postgres/schema/functions.sql"
 _INTERNAL: Final = {"worker_shares", "step_notes", "job_values", "earlier_queue_stats"}
 """Tables that are read through a view."""
+_MANY_COLUMNS: Final = 10
+"""A table that has so many columns in common with an earlier one lists only its differences."""
+_REWORDED: Final = {
+    "jobs.is_follow_up": "true for a follow-up, unless a projector without this column wrote the row; "
+    "otherwise null",
+    "jobs.replaces": "true if it has a `unique_key` and its `on_conflict` was not Reject, "
+    "unless an engine or a projector that did not know `replaces` wrote the event or the row",
+    "jobs.superseded_sequence": "equals `enqueue_sequence` once a newer job of its queue with its "
+    "`unique_key` was purged, unless a projector without this column handled that purge",
+    "data_keys.key_id": "the `key` of its envelopes. Null if a client without this column created the key",
+    "earlier_keys": "The data keys that stored jobs named when one upgrade added both `erasures` and this "
+    "table to a database with `data_keys`. Until then, `erase` left no marks, and every absent key counted "
+    "as erased. For these keys that stays so. The rows never delete a key or keep one out, and a rebuild "
+    "keeps them.",
+}
+"""Replaces the comments that name a release, since a released migration cannot be edited."""
 
 _RELATION: Final = re.compile(
     r"(?P<comment>(?:^--[^\n]*\n)*)^CREATE (?:OR REPLACE )?"
@@ -25,6 +43,7 @@ _ADDED: Final = re.compile(
     r"( NOT NULL DEFAULT [^;]+)?; *(?:-- ([^\n]*))?$",
     re.MULTILINE,
 )
+_COMPATIBILITY: Final = re.compile(r"\A-- Compatible with version \d+\.\n")
 _KEY: Final = re.compile(r"PRIMARY KEY \((?P<columns>[^)]*)\)")
 _COLUMN: Final = re.compile(
     r"^    (?P<name>[a-z]\w*) +(?P<type>[a-z]\w*(?: precision)?(?:\[\])?)"
@@ -35,7 +54,7 @@ _INTRODUCTION: Final = """\
 # Tables
 
 The tables and views of the Postgres schema `tidelog`. They are stable for reading: names and meanings stay
-([contract](../postgres.md)), and columns may be added. Do not write to them. This page is
+([rules](../postgres.md)), and columns may be added. Do not write to them. This page is
 generated from the SQL files.
 """
 
@@ -64,7 +83,7 @@ def relations() -> dict[str, Relation]:
     """Return the public tables and views, in the order of their creation."""
     found: dict[str, Relation] = {}
     for file in sorted(_SCHEMA.glob("*.sql")):  # `functions.sql` comes last
-        text = file.read_text(encoding="utf-8")
+        text = _COMPATIBILITY.sub("", file.read_text(encoding="utf-8"))
         for table, column, wider in _WIDENED.findall(text):
             found[table] = _widened(found[table], column, wider)
         for table, column, kind, default, note in _ADDED.findall(text):
@@ -73,12 +92,14 @@ def relations() -> dict[str, Relation]:
         for match in _RELATION.finditer(text):
             if not match["body"].startswith("AS\nSELECT *"):  # such a view has the columns of its old table
                 found[match["name"]] = _relation(match, found)
-    return {name: relation for name, relation in found.items() if name not in _INTERNAL}
+    return {name: _without_history(relation) for name, relation in found.items() if name not in _INTERNAL}
 
 
 def tables_page() -> str:
     """Return a section for each table and view, and one for `tidelog.enqueue`."""
-    return "\n".join([_INTRODUCTION, *map(_section, relations().values()), _enqueue()])
+    described = list(relations().values())
+    sections = [_section(relation, described[:index]) for index, relation in enumerate(described)]
+    return "\n".join([_INTRODUCTION, *sections, _enqueue()])
 
 
 def _enqueue() -> str:
@@ -130,13 +151,35 @@ def _widened(relation: Relation, name: str, wider: str) -> Relation:
     return replace(relation, columns=tuple(columns))
 
 
-def _section(relation: Relation) -> str:
-    rows = "\n".join(
-        f"| `{column.name}` | {'•' if column.is_required else ''} | {column.type} | {column.note} |"
+def _without_history(relation: Relation) -> Relation:
+    columns = (
+        replace(column, note=_REWORDED.get(f"{relation.name}.{column.name}", column.note))
         for column in relation.columns
     )
-    key = ", ".join(f"`{name}`" for name in relation.key)
-    return (
-        f"## `{relation.name}`\n\n{relation.comment}\n\nPrimary key: {key}.\n\n"
-        f"| column | not null | type | description |\n|---|---|---|---|\n{rows}\n"
+    return replace(relation, comment=_REWORDED.get(relation.name, relation.comment), columns=tuple(columns))
+
+
+def _section(relation: Relation, earlier: Sequence[Relation]) -> str:
+    parts = [f"## `{relation.name}`", relation.comment, f"Primary key: {in_code_font(relation.key)}."]
+    columns = list(relation.columns)
+    model = max(earlier, key=lambda other: len(_common(relation, other)), default=None)
+    if model is not None and len(common := _common(relation, model)) >= _MANY_COLUMNS:
+        names = {column.name for column in relation.columns}
+        lacking = [column.name for column in model.columns if column.name not in names]
+        exceptions = f", except for {in_code_font(lacking)}" if lacking else ""
+        parts.append(
+            f"It has the columns of [`{model.name}`](#{model.name}){exceptions}. "
+            "These columns are added, or differ:"
+        )
+        columns = [column for column in columns if column not in common]
+    rows = "".join(
+        f"| `{column.name}` | {'•' if column.is_required else ''} | {column.type} | {column.note} |\n"
+        for column in columns
     )
+    return "\n\n".join([*parts, f"| column | not null | type | description |\n|---|---|---|---|\n{rows}"])
+
+
+def _common(relation: Relation, other: Relation) -> list[Column]:
+    """Return the columns of `relation` about which the section of `other` says everything."""
+    described = {*other.columns, *(replace(column, note="") for column in other.columns)}
+    return [column for column in relation.columns if column in described]

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
+import re
+from collections.abc import Iterator
+
 import pytest
+import typer.main
 from scripts.docs_site import state_diagram
+from scripts.docs_site.messages import _notes, _type
 from scripts.docs_site.pages import FOLDER, PAGES, generate
 from scripts.docs_site.tables import relations
 from tests.docs.blocks import ROOT
 from tests.fold import LEGAL_TRANSITIONS
 from tests.projections.tables import Tables
 
-from tidelog import Client, ObserverContext, ReasonCode, StrictContext
+from tidelog import Client, ObserverContext, ReasonCode, Settings, StrictContext
+from tidelog.cli.commands import app
 from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -28,6 +35,114 @@ SHORT_NAMES = {"pause", "resume", "limit", "limit_keys", "limit_rate"}
 @pytest.mark.parametrize("name", PAGES)
 def test_generated_page_is_up_to_date(name: str) -> None:
     assert (FOLDER / name).read_text(encoding="utf-8") == generate(name), "run `make schemas`"
+
+
+def sections(text: str, level: str = "#+") -> dict[str, str]:
+    """The text below each heading of a level, by heading."""
+    _, *pieces = re.split(rf"^{level} (.+)\n", text, flags=re.MULTILINE)
+    headings, bodies = pieces[::2], pieces[1::2]
+    assert len(set(headings)) == len(headings), "equal headings would make links ambiguous"
+    return dict(zip(headings, bodies, strict=True))
+
+
+def page_text(name: str) -> str:
+    return (FOLDER / name).read_text(encoding="utf-8")
+
+
+def rows(text: str) -> dict[str, list[str]]:
+    """The further cells of each row that begins with a name in code font."""
+    found = re.findall(r"^\| `(\w+)` \|(.*)\|$", text, re.MULTILINE)
+    return {name: [cell.strip() for cell in cells.split("|")] for name, cells in found}
+
+
+def names_after(label: str, text: str) -> list[str]:
+    """The names in code font in the list that follows a label."""
+    listed = re.search(rf"{label} ((?:`[\w-]+`(?:, )?)+)", text)
+    return re.findall(r"`(.+?)`", listed[1]) if listed else []
+
+
+def fields_for_a_reader(part: str, title: str) -> dict[str, list[str]]:
+    """The fields of a message in a part of the page, as a reader finds them who follows the links."""
+    parts = sections(page_text("messages.md"), "##")
+    opening = parts[part].partition("\n### ")[0]
+    local = sections(parts[part], "###")
+    heading = next((name for name in local if name in {title, f"{title} in {part.lower()}"}), None)
+    if heading is None:
+        [heading] = re.findall(rf"\[({title}(?: in [\w ]+)?)\]\(#", opening)
+        [home] = [name for name, text in parts.items() if heading in sections(text, "###")]
+        return fields_for_a_reader(home, title)
+    fields = rows(local[heading])
+    if line := re.search(r"^\[Shared fields\]\(#(.+?)\):.*", local[heading], re.MULTILINE):
+        assert line[1] == part.lower().replace(" ", "-")
+        fields |= {name: ["•", *rows(opening)[name]] for name in names_after("always", line[0])}
+        fields |= {name: ["", *rows(opening)[name]] for name in names_after("optionally", line[0])}
+    if title.startswith("`"):
+        fields["type"] = ["•", f'`"{title.strip("`")}"`', ""]
+    return fields
+
+
+@pytest.mark.parametrize(
+    ("file", "part"),
+    [
+        ("commands.json", "Commands"),
+        ("transitions.json", "Transitions"),
+        ("replies.json", "Replies"),
+        ("job-record.json", "The job record"),
+    ],
+)
+def test_every_field_of_every_message_is_found_from_its_section(file: str, part: str) -> None:
+    schema = json.loads((ROOT / "docs" / "schemas" / file).read_text(encoding="utf-8"))
+    for name, definition in schema["$defs"].items():
+        properties = definition.get("properties", {})
+        fixed = properties.get("type", {}).get("const")
+        expected = {
+            field: ["•" if field in definition.get("required", ()) else "", _type(value), _notes(value)]
+            for field, value in properties.items()
+        }
+        assert fields_for_a_reader(part, f"`{fixed}`" if fixed else name) == expected, name
+
+
+def visible_commands(command, name: str) -> Iterator:
+    if not command.hidden:
+        yield name, command
+        for word, below in getattr(command, "commands", {}).items():
+            yield from visible_commands(below, f"{name} {word}")
+
+
+def test_every_option_of_every_command_is_found_from_its_section() -> None:
+    page = sections(page_text("commands.md"))
+    item = re.compile(r"^\* (`([^` ]+).*)", re.MULTILINE)
+    shared = {name: line for line, name in item.findall(page["Shared options"])}
+    commands = dict(visible_commands(typer.main.get_command(app), "tidelog"))
+    assert {"tidelog", "tidelog requeue"} <= commands.keys()
+    for name, command in commands.items():
+        section = page[f"`{name}`"]
+        found = [line for line, _ in item.findall(section)]
+        found += [shared[option] for option in names_after(r"\(#shared-options\):", section)]
+        records = [parameter.get_help_record(typer.Context(command)) for parameter in command.params]
+        expected = [f"`{label}`: {text}".removesuffix(": ") for label, text in filter(None, records)]
+        assert sorted(found) == sorted(expected), name
+
+
+def test_every_column_of_every_table_is_found_from_its_section() -> None:
+    page = sections(page_text("tables.md"))
+    for name, relation in relations().items():
+        section = page[f"`{name}`"]
+        found = rows(section)
+        if model := re.search(r"It has the columns of \[(`\w+`)\].*", section):
+            lacking = names_after("except for", model[0])
+            found = {key: cells for key, cells in rows(page[model[1]]).items() if key not in lacking} | found
+        assert found.keys() == {column.name for column in relation.columns}, name
+        for column in relation.columns:
+            required, kind, note = found[column.name]
+            assert (required == "•", kind) == (column.is_required, column.type)
+            assert column.note in {note, ""}
+
+
+def test_each_setting_has_its_own_description() -> None:
+    descriptions = [description for _, description in rows(page_text("settings.md")).values()]
+    assert len(descriptions) == len(Settings.model_fields)
+    assert {text for text in descriptions if descriptions.count(text) > 1} == set()
 
 
 async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
