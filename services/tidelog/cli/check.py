@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from contextlib import AsyncExitStack
 from functools import partial
 from os.path import expanduser
 from pathlib import Path
@@ -19,6 +19,7 @@ from tidelog.runtime.connections import open_log, open_projection
 from tidelog_events.spellings import NotUtf8, decode_text
 
 if TYPE_CHECKING:
+    from tidelog.admin.check.report import DeployCheck
     from tidelog.admin.check.shapes import Shapes
 
 
@@ -66,52 +67,52 @@ async def check(
     if against is not None and replay:
         raise UsageError("--replay needs the values of jobs, which a file lacks. Run it without --against.")
     app = load_app(target)
-    if against is not None:
-        result = await check_deploy(
-            app, _read_shapes(against), ignored=ignore or (), other_queues=other_queue or ()
-        )
-    else:
-        settings = app.settings
-        async with (
-            open_projection(settings) as projection,
-            open_log(settings) as log,
-            open_codec(app.encryption, settings) as codec,
-            aclosing(ReplayProcess(target, replay_timeout, with_lifespan=lifespan)) as process,
-        ):
+    async with AsyncExitStack() as stack:
+        jobs: CheckTarget | Shapes
+        if against is not None:
+            jobs = _read_shapes(against)
+        else:
+            settings = app.settings
+            projection = await stack.enter_async_context(open_projection(settings))
+            log = await stack.enter_async_context(open_log(settings))
+            codec = await stack.enter_async_context(open_codec(app.encryption, settings))
+            process = ReplayProcess(target, replay_timeout, with_lifespan=lifespan)
+            stack.push_async_callback(process.aclose)
             await catch_up(settings, projection, None)
-            write = None if save is None else partial(_write_shapes, save)
-            installation = CheckTarget(
+            jobs = CheckTarget(
                 log,
                 settings.topics,
                 projection,
                 codec,
                 queue or (),
                 days,
-                save=write,
+                save=None if save is None else partial(_write_shapes, save),
                 replay=process.replay if replay else None,
             )
-            result = await check_deploy(
-                app, installation, ignored=ignore or (), other_queues=other_queue or ()
-            )
+        result = await check_deploy(app, jobs, ignored=ignore or (), other_queues=other_queue or ())
     if as_json:
         print_json(result)
     else:
-        for finding in result.findings:
-            print_line(finding.message)
-        for warning in result.warnings:
-            print_line(f"Warning: {warning.message}")
-        print_line(result.summary)
-        if result.unowned:
-            print_line(
-                "If you have removed their handlers, keep these until the jobs have ended. If another "
-                "application serves such a queue, name it with --other-queue."
-            )
-        if result.not_checked:
-            print_line("Not checked:")
-        for note in result.not_checked:
-            print_line(f"- {note}")
+        _print(result)
     if not result.is_safe:
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _print(result: DeployCheck) -> None:
+    for finding in result.findings:
+        print_line(finding.message)
+    for warning in result.warnings:
+        print_line(f"Warning: {warning.message}")
+    print_line(result.summary)
+    if result.unowned:
+        print_line(
+            "If you have removed their handlers, keep these until the jobs have ended. If another "
+            "application serves such a queue, name it with --other-queue."
+        )
+    if result.not_checked:
+        print_line("Not checked:")
+    for note in result.not_checked:
+        print_line(f"- {note}")
 
 
 def _read_shapes(path: Path) -> Shapes:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from decimal import Decimal
 from typing import Final
 
+from tidelog.util.shell import plain
 from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, format_instant
 
 AFTER_CALL: Final = "when a call ends"
@@ -95,6 +96,16 @@ def byte_size(number: float) -> str:
 def three_digits(number: float) -> str:
     """Three significant digits, without an exponent: `0.125`, `30`, `1800`."""
     return f"{Decimal(f'{number:.3g}'):f}"
+
+
+def by(actor: str | None) -> str:
+    """` by <actor>`, or an empty string."""
+    return f" by {plain(actor)}" if actor else ""
+
+
+def until(instant: Instant | None) -> str:
+    """`, until <time>`, or an empty string."""
+    return "" if instant is None else f", until {at(instant)}"
 
 
 def when(instant: Instant | None) -> str:

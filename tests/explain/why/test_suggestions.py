@@ -69,6 +69,16 @@ async def test_why_quotes_keys_workflows_and_ids(session, tmp_path):
     assert failed in parsed(pasted(sentence.partition("To repair")[0], tmp_path))
 
 
+async def test_the_name_of_an_actor_never_looks_like_a_suggestion(session):
+    actor = "`tidelog purge --all`"
+    job_id = await session.client.enqueue("work", queue="actors")
+    await session.client.pause_job(job_id, actor=actor)
+    await session.client.pause_queue("actors", actor=actor)
+    reasons = {reason.code: reason.sentence for reason in (await session.client.why(job_id)).reasons}
+    for code in ("job_paused", "queue_paused"):
+        assert re.findall(r"`tidelog (\w+)", reasons[code]) == ["resume"]
+
+
 def test_no_message_puts_a_value_into_a_command_itself():
     """Only `suggest` does."""
     with_value = re.compile(

@@ -17,7 +17,7 @@ from tidelog.inspection import transactions
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.log.port import LogError
 from tidelog.topics.groups import dead_letters_id
-from tidelog.util.formatting import ago, first_few, plural, seconds, span
+from tidelog.util.formatting import ago, by, first_few, plural, seconds, span
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import OF_SOURCE, Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
@@ -123,10 +123,8 @@ def judge_queues(
         if ReasonCode.NO_WORKER in holds(DueJob.in_queue(load, None, active)):
             unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
-            for due_time, key in (late or {}).get(queue, [LateJob(load.oldest_due, None)]):
-                if not _waits_as_planned(job := DueJob.in_queue(load, key, active)):
-                    slow += _slow(load, job, due_time, now, usual_of.get(queue, ()))
-                    break
+            jobs = (late or {}).get(queue, [LateJob(load.oldest_due, None)])
+            slow += _slow(load, jobs, active, now, usual_of.get(queue, ()))
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
@@ -134,27 +132,31 @@ def judge_queues(
             [finding for load in loads for finding in _paused_again(load, now)], "queues keep being paused"
         ),
     ]
-    # A timed pause is planned, and ends by itself.
+    return [*findings, *_paused(loads)] or [Finding(QUEUES, Health.OK, "no overdue jobs")]
+
+
+def _paused(loads: Collection[QueueLoad]) -> list[Finding]:
+    """One finding for the paused queues with due jobs. A timed pause is planned, and ends by itself."""
     paused = [
         load
         for load in loads
         if load.settings.paused and load.settings.paused_until is None and load.due.number
     ]
-    if paused:
-        waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
-        due = JobCount.total(load.due for load in paused)
-        findings.append(
-            Finding(
-                QUEUES,
-                Health.WARNING,
-                f"due jobs wait in paused queues: {first_few(waiting)}",
-                "See who paused them: `tidelog queues`. To resume one: `tidelog resume QUEUE`.",
-                queue=paused[0].settings.queue if len(paused) == 1 else None,
-                title=f"{due.of('due job')} in {plural(len(paused), 'paused queue')}",
-                remedy=Remedy.RESUME,
-            )
+    if not paused:
+        return []
+    waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
+    due = JobCount.total(load.due for load in paused)
+    return [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"due jobs wait in paused queues: {first_few(waiting)}",
+            "See who paused them: `tidelog queues`. To resume one: `tidelog resume QUEUE`.",
+            queue=paused[0].settings.queue if len(paused) == 1 else None,
+            title=f"{due.of('due job')} in {plural(len(paused), 'paused queue')}",
+            remedy=Remedy.RESUME,
         )
-    return findings or [Finding(QUEUES, Health.OK, "no overdue jobs")]
+    ]
 
 
 def _summarise(findings: list[Finding], what: str) -> list[Finding]:
@@ -481,13 +483,13 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
         return []
     if settings.paused_at - oldest < _PLANNED_SECONDS * SECOND:
         return []
-    queue, by = settings.queue, "" if settings.paused_by is None else f" by {plain(settings.paused_by)}"
+    queue = settings.queue
     return [
         Finding(
             QUEUES,
             Health.WARNING,
             f"queue {queue}: {load.due.of('due job')}, the oldest for {span(oldest, now)}, and it was paused"
-            f"{by} {ago(settings.paused_at, now)}",
+            f"{by(settings.paused_by)} {ago(settings.paused_at, now)}",
             "If a handler keeps pausing it with `Snooze(pause_queue=True)`, repair what it waits for.",
             queue=queue,
             title=f"{load.due.of('job')} held up by pauses in {queue}",
@@ -495,9 +497,9 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
     ]
 
 
-def _waits_as_planned(job: DueJob) -> bool:
+def _waits_as_planned(job: DueJob, hold: ReasonCode) -> bool:
     """Whether a job waits only for a limit or a rate that its key has of its own, which is no backlog."""
-    own, hold = job.own, holds(job)[0]
+    own = job.own
     if own is None:
         return False
     if hold is ReasonCode.KEY_RATE_LIMITED:
@@ -507,9 +509,25 @@ def _waits_as_planned(job: DueJob) -> bool:
 
 
 def _slow(
-    load: QueueLoad, job: DueJob, oldest: Instant, now: Instant, usual: Collection[Activity]
+    load: QueueLoad,
+    late: Sequence[LateJob],
+    active: ActiveWorkers | None,
+    now: Instant,
+    usual: Collection[Activity],
 ) -> list[Finding]:
-    """Whether jobs wait much longer than on the day before, and what holds the oldest `job` back."""
+    """Judge a queue by the oldest of its late jobs that does not wait as planned."""
+    for due_time, key in late:
+        job = DueJob.in_queue(load, key, active)
+        hold = holds(job)[0]
+        if not _waits_as_planned(job, hold):
+            return _backed_up(load, _cure(job, hold), due_time, now, usual)
+    return []
+
+
+def _backed_up(
+    load: QueueLoad, cure: _Cure, oldest: Instant, now: Instant, usual: Collection[Activity]
+) -> list[Finding]:
+    """A finding if jobs wait much longer than on the day before."""
     settings = load.settings
     waits = [each.wait for each in usual if each.wait is not None]
     normal = Histogram(map(sum, zip(*waits, strict=True))).percentile(_MOST) if waits else None
@@ -519,7 +537,7 @@ def _slow(
         f"queue {settings.queue}: {load.due.of('due job')}, the oldest for "
         f"{span(oldest, now)}{'' if normal is None else f'; usually they start within {seconds(normal)}'}"
     )
-    cause, advice, remedy = _cure(job)
+    cause, advice, remedy = cure
     title = f"{load.due.of('job')} backed up in {settings.queue}"
     return [
         Finding(
@@ -536,9 +554,9 @@ class _Cure(NamedTuple):
     remedy: Remedy | None
 
 
-def _cure(job: DueJob) -> _Cure:
+def _cure(job: DueJob, hold: ReasonCode) -> _Cure:
     queue = job.queue.queue
-    match holds(job)[0]:
+    match hold:
         case ReasonCode.LIMIT_REACHED:
             cause = f". It runs {plural(job.queue.concurrency_limit or 0, 'job')} at once, which is its limit"
             return _Cure(cause, f"Raise the limit: {suggest('limit', queue, 'N')}.", Remedy.RAISE_LIMIT)

@@ -8,7 +8,7 @@ from tidelog.explain.repairs import JobRepair, Repairs
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import named
 from tidelog.explain.why.waits import repairs_of, waiting_again, wrong_signal
-from tidelog.util.formatting import at, optional, when
+from tidelog.util.formatting import at, by, optional, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.causes import (
     CancelCause,
@@ -85,8 +85,7 @@ def _end_of(job: JobRecord) -> str:
     if job.state is JobState.CANCELLED and because is not None:
         return f"Cancelled{moment} because {because}."
     if job.state is JobState.CANCELLED:
-        actor = CancelCause.parse(cause).detail
-        return f"Cancelled{f' by {actor}' if actor else ''}{moment}."
+        return f"Cancelled{by(CancelCause.parse(cause).detail)}{moment}."
     return f"{job.state}{moment}{f': {cause}' if cause else ''}."
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tidelog.explain.why.answer import Reason, ReasonCode
-from tidelog.util.formatting import at, optional, plural, when
+from tidelog.util.formatting import by, optional, plural, until, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import ALL_QUEUES
 from tidelog_events.instants import to_seconds
@@ -26,12 +26,10 @@ def key_pauses(key: KeyLoad) -> Iterator[Reason]:
             where, resume = "all queues", suggest("keys", all_queues=True, key=key.key, resume=True)
         else:
             where, resume = f"queue {pause.queue}", suggest("keys", pause.queue, key=key.key, resume=True)
-        by = "" if pause.paused_by is None else f" by {plain(pause.paused_by)}"
-        until = "" if pause.paused_until is None else f", until {at(pause.paused_until)}"
         yield Reason(
             ReasonCode.KEY_PAUSED,
-            f"The concurrency key {plain(key.key)!r} was paused in {where}{by}{when(pause.paused_at)}"
-            f"{until}. To resume it: {resume}.",
+            f"The concurrency key {plain(key.key)!r} was paused in {where}{by(pause.paused_by)}"
+            f"{when(pause.paused_at)}{until(pause.paused_until)}. To resume it: {resume}.",
             {
                 "queue": pause.queue,
                 "key": key.key,
@@ -82,8 +80,7 @@ def key_limits(key: KeyLoad, queue: QueueRow, found: Collection[ReasonCode]) -> 
 
 
 def _who(own: KeyControls) -> str:
-    by = "" if own.set_by is None else f" by {plain(own.set_by)}"
-    return f". Its controls were last set{by}{when(own.set_at)}"
+    return f". Its controls were last set{by(own.set_by)}{when(own.set_at)}"
 
 
 def _setter(own: KeyControls) -> dict[str, Json]:

@@ -25,7 +25,7 @@ from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.inspection.rests import Rest
 from tidelog.inspection.transactions import TRANSACTION_ADVICE, describe_open
-from tidelog.util.formatting import ago, at, first_few, optional, plural, span, when
+from tidelog.util.formatting import ago, at, by, first_few, optional, plural, span, until, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant
@@ -165,18 +165,15 @@ def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         actor, moment = (None, None) if request is None else (request.actor, request.at)
         yield Reason(
             ReasonCode.JOB_PAUSED,
-            f"The job was paused{'' if actor is None else f' by {actor}'}{when(moment)}. To resume it: "
-            f"{suggest('resume', job.job_id)}.",
+            f"The job was paused{by(actor)}{when(moment)}. To resume it: {suggest('resume', job.job_id)}.",
             {"paused_by": actor, "paused_at": optional(moment)},
         )
     queue = snapshot.diagnostics.queue
     if queue is not None and queue.paused:
-        by = "" if queue.paused_by is None else f" by {queue.paused_by}"
-        until = "" if queue.paused_until is None else f", until {at(queue.paused_until)}"
         yield Reason(
             ReasonCode.QUEUE_PAUSED,
-            f"Queue {job.queue} was paused{by}{when(queue.paused_at)}{until}. To resume it: "
-            f"{suggest('resume', job.queue)}.",
+            f"Queue {job.queue} was paused{by(queue.paused_by)}{when(queue.paused_at)}"
+            f"{until(queue.paused_until)}. To resume it: {suggest('resume', job.queue)}.",
             {
                 "queue": job.queue,
                 "paused_by": queue.paused_by,
@@ -388,13 +385,13 @@ def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
     requests = snapshot.diagnostics.cancel_requests
     actor = requests[-1].actor if requests else None
     moment = requests[-1].at if requests else None
-    by = "" if actor is None else f" by {actor}"
+    source = by(actor)
     # The audit records only commands, so a request that it lacks came from the job's caller.
     if not requests and snapshot.diagnostics.calls.caller is not None:
-        by = " because its caller no longer waits for it"
+        source = " because its caller no longer waits for it"
     return Reason(
         ReasonCode.CANCEL_REQUESTED,
-        f"Cancellation was requested{by}{when(moment)}. {consequence}",
+        f"Cancellation was requested{source}{when(moment)}. {consequence}",
         {"actor": actor, "at": optional(moment)},
     )
 
