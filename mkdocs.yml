@@ -105,7 +105,6 @@ nav:
           - how-to/dashboard.md
           - how-to/http-api.md
           - how-to/cancel-and-requeue.md
-          - how-to/tags.md
           - how-to/history.md
           - how-to/answers.md
           - how-to/changing-handlers.md
@@ -128,7 +127,6 @@ nav:
       - runbooks/a-bad-release-ran.md
       - runbooks/postgres-is-behind.md
       - runbooks/observer-is-stuck.md
-      - runbooks/source-or-sink-is-stuck.md
       - runbooks/engine-is-down.md
       - runbooks/data-was-lost.md
       - runbooks/kafka-was-lost.md

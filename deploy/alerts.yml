@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: "{{ $labels.observer }} keeps failing"
           description: "Run `tidelog doctor` to see the cause, and the job if one output is to blame."
-          runbook: "docs/runbooks/source-or-sink-is-stuck.md#a-source-or-a-sink-fails"
+          runbook: "docs/runbooks/observer-is-stuck.md#a-source-or-a-sink-fails"
 
       - alert: TidelogSourcePaused
         expr: max by (observer) (tidelog_source_paused) > 0
@@ -187,7 +187,7 @@ groups:
         annotations:
           summary: "{{ $labels.observer }} has too many waiting jobs"
           description: "Its records wait in Kafka until retention deletes them. Run `tidelog doctor` to see what the jobs wait for."
-          runbook: "docs/runbooks/source-or-sink-is-stuck.md#a-source-is-paused"
+          runbook: "docs/runbooks/observer-is-stuck.md#a-source-is-paused"
 
       - alert: TidelogScheduleBroken
         expr: tidelog_schedules_broken > 0

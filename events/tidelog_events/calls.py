@@ -1,4 +1,4 @@
-"""How events, records and grants describe a job that calls another job (docs/how-to/calls.md)."""
+"""How events, records and grants describe a job that calls another job (docs/protocol/steps.md)."""
 
 from __future__ import annotations
 

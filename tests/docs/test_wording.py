@@ -27,8 +27,8 @@ def test_no_handwritten_page_speaks_of_editions_or_lenient_handlers():
 
 
 def named_releases(text: str) -> list[str]:
-    """The releases in a text. A short form, such as 0.5, is also a number, so it needs a word before it."""
-    versions = re.findall(r"^## (\d+\.\d+\.\d+)", CHANGELOG.read_text(encoding="utf-8"), re.MULTILINE)
+    """The old releases in a text. A short form, such as 0.5, may be a number, so it needs a word before it."""
+    _, *versions = re.findall(r"^## (\d+\.\d+\.\d+)", CHANGELOG.read_text(encoding="utf-8"), re.MULTILINE)
     full = "|".join(re.escape(version) for version in versions)
     short = "|".join(re.escape(version.rpartition(".")[0]) for version in versions)
     pattern = rf"(?<![\d.])(?:{full}|(?:releases?|tidelog)\s+(?:{short}))(?!\.?\d)"

@@ -171,7 +171,7 @@ async def test_the_doctor_follows_a_malformed_record_into_the_dead_letter_topic(
 
         return await until(found)
 
-    runbook = "docs/runbooks/source-or-sink-is-stuck.md"
+    runbook = "docs/runbooks/observer-is-stuck.md#a-source-or-a-sink-is-stuck"
     seen, letters = collect(shop, dead_letter_topic=shop.shipments), f"{shop.sink}:dead-letters"
     await shop.create(shop.orders)
     await shop.create(shop.shipments)

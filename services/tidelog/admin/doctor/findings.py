@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
 
 
-TOPICS_RUNBOOK: Final = "docs/runbooks/source-or-sink-is-stuck.md"
+TOPICS_RUNBOOK: Final = "docs/runbooks/observer-is-stuck.md#a-source-or-a-sink-is-stuck"
 
 
 class Health(StrEnum):

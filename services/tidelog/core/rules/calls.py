@@ -1,4 +1,4 @@
-"""Calls: a job starts a child, and gets its end as a step (docs/how-to/calls.md).
+"""Calls: a job starts a child, and gets its end as a step (docs/protocol/steps.md).
 
 The two sides talk only in messages, even within a partition. `Decision.emit` sends those that follow from the
 end of a job, so no way of ending can leave the other side waiting.
