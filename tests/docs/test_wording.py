@@ -27,7 +27,7 @@ def test_no_handwritten_page_speaks_of_editions_or_lenient_handlers():
 
 
 def named_releases(text: str) -> list[str]:
-    """The old releases in a text. A short form, such as 0.5, may be a number, so it needs a word before it."""
+    """The old releases in a text. A short form, such as 0.5, may be a number, so a word must precede it."""
     _, *versions = re.findall(r"^## (\d+\.\d+\.\d+)", CHANGELOG.read_text(encoding="utf-8"), re.MULTILINE)
     full = "|".join(re.escape(version) for version in versions)
     short = "|".join(re.escape(version.rpartition(".")[0]) for version in versions)
