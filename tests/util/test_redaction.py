@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import asynccontextmanager
 
+import httpx
 import pytest
 
 from tidelog import App, DefinitionError, GiveUp, JobContext, Redactor, Retry
@@ -42,6 +43,7 @@ REDACTED = [
     ("X-Api-Key: hunter2\nHost: a", "X-Api-Key: ***\nHost: a"),
     ("Authorization: Basic aHVudGVyMg==\nHost: a", "Authorization: ***\nHost: a"),
     ("{'Cookie': 'a=hunter2; b=2', 'Host': 'a'}", "{'Cookie': '***', 'Host': 'a'}"),
+    ("/IncomingWebhook/0a/hun-ter2/V2hun_ter2 failed", "/IncomingWebhook/*** failed"),
     ("sent Bearer hunter2 twice", "sent Bearer *** twice"),
     ("Command '['db', '--password', 'hunter2']' failed", "Command '['db', '--password', '***']' failed"),
     ("db --api-token hunter2 --fast", "db --api-token *** --fast"),
@@ -59,6 +61,21 @@ HARMLESS = [
     "https://shop.example/@ann and file:///tmp/a:b",
     "max_tokens=100, key=order-1, 'token' is missing",
     "a bearer token is required; if token == other",
+    "GET /services/TEAM/BILLING/invoices, /services/tax/v1/calculateTotalAmount and /bot12345/status",
+    "https://shop.example/api/webhooks/42/deliveries_of_the_last_week and http://bot12345:8080/a",
+    "https://discord.com/api/webhooks/100000000000000000/messages",
+]
+MADE_UP = "hunter2" * 4
+SECRET_PATHS = [
+    ("hooks.slack.com", "/services/T0000/B0000/{}"),
+    ("hooks.slack.com", "/workflows/T0000/A0000/100000000000000000/{}"),
+    ("hooks.slack.com", "/triggers/E0000/1000000000000/{}"),
+    ("hooks.slack.com", "/commands/T0000/1000000000000/{}"),
+    ("discord.com", "/api/webhooks/100000000000000000/{}?wait=true"),
+    ("discord.com", "/api/v10/webhooks/100000000000000000/{}/messages/1"),
+    ("shop.webhook.office.com", "/webhookb2/0-0@0-0/IncomingWebhook/{}"),
+    ("api.telegram.org", "/bot100000000:{}/sendMessage"),
+    ("api.telegram.org", "/file/bot100000000%3A{}/photos/1.jpg"),
 ]
 
 
@@ -75,7 +92,8 @@ def test_no_text_takes_quadratic_time():
 from tidelog.util.redaction import Redactor
 for start in ("", "a://", "token='"):
     for part in ("a", " ", ":", "@", "[", "\\", "://", "a://a:", "token", "token=", "token=&a", "--", "eyJ-",
-                 "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_"):
+                 "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_",
+                 "/services/T000/B000/", "/api/webhooks/1", "/IncomingWebhook/", "/bot1", "/bot100000:"):
         Redactor()(start + part * (50_000 // len(part)))
 """
     subprocess.run(
@@ -127,6 +145,22 @@ async def test_no_part_of_an_exception_is_stored_or_logged_with_its_secrets(capl
     chain = [tracked, tracked.__cause__, tracked.__cause__.__context__.exceptions[0]]
     assert [type(each).__name__ for each in chain] == ["Refused", "OSError", "ValueError"]
     assert "hunter2" not in repr([(str(each), each.args, vars(each)) for each in chain])
+
+
+@pytest.mark.parametrize(("host", "path"), SECRET_PATHS)
+async def test_the_secret_in_the_path_of_a_webhook_is_not_stored(host, path, caplog):
+    def handler():
+        with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(404))) as client:
+            client.post(f"https://{host}{path.format(MADE_UP)}").raise_for_status()
+
+    job, everything = await run(handler, caplog)
+    assert f"for url 'https://{host}{path.format('***')}'" in job.terminal_cause
+    stored = everything.partition("\n")[0]  # httpx also writes the URL into its own log
+    assert ("HTTP Request" in stored, "hunter2" in stored) == (True, False)
+
+    of_requests = f"Max retries exceeded with url: {path} (Caused by SSLError())"  # it has no host
+    for secret in (MADE_UP, "***"):
+        assert Redactor()(of_requests.format(secret)) == of_requests.format("***")
 
 
 async def test_an_exception_without_secrets_is_logged_itself(caplog):

@@ -59,14 +59,25 @@ _SECRETS: Final = (
     r"(?<![\w-])(?:[sr]k_(?:live|test)_|gh[opsur]_|github_pat_|xox[abprs]-)(?P<key>[\w-]{10,}+)",
     r"(?<![\w-])tidelog_(?P<token>[\w-]{43})(?![\w-])",
 )
+_SECRET_PATHS: Final = (
+    (  # Slack
+        r"/(?:services|workflows|triggers|commands|actions)/[TE][A-Z\d]{2,20}+/(?:[A-Z\d]{1,20}+/){1,2}+"
+        r"(?P<token>[A-Za-z\d]{16,}+)"
+    ),
+    r"/api/(?:v\d{1,2}/)?webhooks/\d{17,20}+/(?P<token>[\w-]{20,}+)",  # Discord
+    r"/IncomingWebhook/(?P<token>[\w/-]++)",  # Teams
+    r"/bot\d{5,20}+(?::|%3[Aa])(?P<token>[\w-]{20,}+)",  # Telegram
+)
+"""They do not ask for a host, because the connection errors of `requests` quote only the path."""
 
 
 class Redactor:
     """Replaces credentials in a string with `***`. The default of `App(redact=...)`.
 
     It finds passwords in URLs, `Authorization` and `Cookie` headers, bearer tokens, JSON web tokens, private
-    keys, and the values of names that end in `password`, `secret`, `token`, `api_key` and the like. It cannot
-    find a secret that nothing marks as one.
+    keys, the secrets in the webhook URLs of Slack, Discord and Teams and in Telegram's bot URLs, and the
+    values of names that end in `password`, `secret`, `token`, `api_key` and the like. It cannot find a secret
+    that nothing marks as one.
 
         app = App(redact=Redactor(names=["iban"], patterns=[r"\\b\\d{16}\\b"]))
 
@@ -107,7 +118,7 @@ class Redactor:
         names = "|".join("[_-]?".join(map(re.escape, re.split("[_-]", name))) for name in self._names)
         named = rf"(?i:{names}){_ASSIGNS}(?:{_QUOTED}|{_WORD})"
         option = rf"--[\w-]{{0,30}}?(?i:{names})(?:{_QUOTE},)? (?!-)(?:{_QUOTED}|{_WORD})"
-        return [re.compile(pattern) for pattern in (*_SECRETS, named, option)]
+        return [re.compile(pattern) for pattern in (*_SECRETS, *_SECRET_PATHS, named, option)]
 
 
 def _without_value(match: re.Match[str]) -> str:
