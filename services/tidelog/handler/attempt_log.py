@@ -40,11 +40,12 @@ _Line: TypeAlias = tuple[Instant, str, str, str]
 class AttemptLog:
     """Remembers what one attempt logs. Nothing is redacted or joined unless the attempt fails."""
 
-    __slots__ = ("_clock", "_lines", "_newest", "_redact")
+    __slots__ = ("_clock", "_is_closed", "_lines", "_newest", "_redact")
 
     def __init__(self, redact: Redact, clock: Callable[[], Instant]) -> None:
         self._redact = redact
         self._clock = clock
+        self._is_closed = False
         self._lines: deque[_Line] | None = None
         self._newest: tuple[Instant, logging.LogRecord] | None = None
 
@@ -53,11 +54,17 @@ class AttemptLog:
         _watch_records()
         _current.set(self)
 
+    def close(self) -> None:
+        """Keep no further records."""
+        self._is_closed = True
+
     def add(self, record: logging.LogRecord) -> None:
         """Keep a new record, and only the text of the one before it, whose arguments may be large.
 
         By now a formatter has usually built that text, so it is not built twice.
         """
+        if self._is_closed:
+            return
         previous, self._newest = self._newest, (self._clock(), record)
         if previous is not None:
             if self._lines is None:

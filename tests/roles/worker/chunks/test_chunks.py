@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import time
 from collections import Counter, deque
@@ -23,6 +24,7 @@ from tidelog import (
     DefinitionError,
     GiveUp,
     JobContext,
+    ObserverContext,
     Retry,
     Settings,
     Source,
@@ -293,6 +295,51 @@ async def test_encrypted_and_large_values_belong_to_their_jobs(tmp_path):
         texts = "small", "large" * 30_000
         ids = await h.enqueue_many([double.job(each) for each in texts])
         assert [(await h.wait(each)).output_value for each in ids] == [2 * each for each in texts]
+
+
+@pytest.mark.parametrize("calls", [None, 1])
+@pytest.mark.parametrize("error", [ValueError, GiveUp])
+@pytest.mark.parametrize(
+    ("data_keys", "have_message"),
+    [
+        (["ann", "bob"], [False, False]),
+        (["ann", None], [True, False]),
+        (["ann", "ann"], [True, True]),
+        ([None, None], [True, True]),
+    ],
+)
+async def test_the_error_of_a_call_is_not_stored_beyond_the_reach_of_an_erasure(
+    data_keys, have_message, error, calls, monkeypatch
+):
+    monkeypatch.setattr("tidelog.roles.worker.runner.chunk_search._PROBES", 0)  # no job fails alone
+
+    async def log_errors(_ctx, call_next):
+        try:
+            return await call_next()
+        except Exception as raised:
+            logging.getLogger("shop").warning("The job has failed: %r", raised.__cause__ or raised)
+            raise
+
+    app = App(encryption=Encryption(Keys({"first": bytes(32)})), middleware=[log_errors])
+    last_details = {}
+
+    @app.observer("failures")
+    def note(ctx: ObserverContext):
+        if ctx.failure_detail:
+            last_details[ctx.transition.job_id] = ctx.failure_detail
+
+    @app.chunk("mail", size=2, wait=1, calls=calls, retry=Retry(2, delays=[600]))
+    async def mail(addresses: list[str]) -> None:
+        raise error(f"rejected: {addresses}")
+
+    async with Harness(app) as h:
+        ids = [await h.enqueue(mail.job(f"{n}@example"), data_key=key) for n, key in enumerate(data_keys)]
+        await h.advance(60)
+        details = [last_details[each] for each in ids]
+        assert ["@example" in each for each in details] == have_message
+        assert all(error.__name__ in each and "in mail" in each for each in details)
+        await h.run_until_idle()  # the last attempts run alone
+        assert "rejected: ['1@example']" in last_details[ids[1]]
 
 
 def slow(app, seconds, **options):

@@ -102,6 +102,11 @@ class AttemptCodec:
         self._stand_ins: dict[JsonBytes, tuple[NewJob, bool]] = {}
         """For each entry whose payload is not final, the follow-up and whether it is large."""
 
+    @property
+    def data_key_id(self) -> str | None:
+        """The id of the job's data key once the grant is decoded, or None if the job has no data key."""
+        return None if self._key is None or self._key.data_key is None else self._key.id
+
     # Reading
 
     async def decode_grant(self) -> None:

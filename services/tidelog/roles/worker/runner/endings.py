@@ -148,7 +148,8 @@ class Endings:
         text = failure_text(reason, run.redact)
         # The traceback has the whole group. If it will be encrypted, it also has the messages.
         if run.is_encrypted or reason is not error:
-            text = FailureText(text.error, failure_text(error, self._redact).detail)
+            redact = run.redact if run.error_has_foreign_data else self._redact
+            text = FailureText(text.error, failure_text(error, redact).detail)
         # Client libraries turn a cancellation into errors of their own, such as "connection interrupted".
         # `GiveUp` and `TryAgain` are deliberate: the handler knows what another attempt would do.
         if run.stop is StopReason.LEASE_LOST or (run.stop is StopReason.SHUT_DOWN and due is BY_POLICY):

@@ -131,6 +131,8 @@ class HandlerRun:
     timeout_at: float | None = None
     timeout_left: float | None = None
     waits_for_tables: bool = False
+    error_has_foreign_data: bool = False
+    """Its error may quote a job with another data key, whose erasure would not cover this job's copy."""
     stop: StopReason | None = None
     holds_lease: Callable[[float], bool] | None = None
     task: asyncio.Task[None] | None = None
