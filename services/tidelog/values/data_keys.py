@@ -95,12 +95,10 @@ class CustomDataKeys(DataKeys):
         try:
             await (await self._projection()).read(table.mark, name, actor, key_ids, deleted)
         except TidelogError as error:  # a client with its own store may have no access to Postgres
-            _logger.warning(
-                "The data key %r is deleted, but its jobs wait until it is erased again with access to "
-                "Postgres, which records erasures: %s",
-                name,
-                error,
-            )
+            raise KeyStoreUnavailable(
+                f"the data key {name!r} is deleted, but Postgres has not recorded the erasure, so its jobs "
+                f"wait. Erase it again with access to Postgres. Cause: {error}"
+            ) from error
 
 
 class MemoryDataKeys(CustomDataKeys):

@@ -14,7 +14,14 @@ from tests.values.encryption import contract
 
 from tidelog import App, Settings
 from tidelog.cli.admin import initialise
-from tidelog.encryption import DataKeyErased, DataKeyMissing, Encryption, Keys, MemoryKeyStore
+from tidelog.encryption import (
+    DataKeyErased,
+    DataKeyMissing,
+    Encryption,
+    Keys,
+    KeyStoreUnavailable,
+    MemoryKeyStore,
+)
 from tidelog.values.envelope import Envelope, Key, Place
 from tidelog.values.rotation import rewrap_all
 from tidelog_events.jsontext import dumps
@@ -177,13 +184,17 @@ async def test_a_mark_says_who_erased_which_key_and_covers_no_later_one(settings
         ] == [(None, "erase", "data_key:user-2", "NotFound"), ("ann", "erase", "data_key:user-1", "Erased")]
 
 
-async def test_a_custom_store_erases_without_postgres(settings, database, caplog):
-    await database.execute("DROP SCHEMA tidelog CASCADE")
+async def test_an_erasure_that_cannot_be_recorded_deletes_the_key_and_raises(settings, database):
+    await database.execute("ALTER SCHEMA tidelog RENAME TO away")
     async with client_of(settings, MemoryKeyStore()) as client:
         envelope = await write(client, "user-1")
-        assert await client.erase("user-1") is True
-        assert "its jobs wait until it is erased again" in caplog.text
+        with pytest.raises(KeyStoreUnavailable, match=r"'user-1' is deleted, but .* Erase it again"):
+            await client.erase("user-1")
         assert await read(client, envelope) == ["missing"]
+
+        await database.execute("ALTER SCHEMA away RENAME TO tidelog")
+        assert await client.erase("user-1") is False
+        assert await read(client, envelope) == ["erased"]
 
 
 async def test_the_previous_release_and_its_roles_go_on_using_the_table(postgres_dsn, database):

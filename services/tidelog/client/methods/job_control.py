@@ -286,7 +286,7 @@ class JobMethods(ClientBase):
             Whether there was such a key.
 
         Raises:
-            KeyStoreUnavailable: the key may still exist. Repeat the call.
+            KeyStoreUnavailable: the key may still exist, or its erasure is not recorded. Repeat the call.
         """
         return await self.codec.erase(check_data_key(data_key), check_actor(actor), in_seconds(timeout))
 
