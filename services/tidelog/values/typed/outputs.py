@@ -8,6 +8,7 @@ from typing import Any
 
 from tidelog.values.errors import ValueUnreadable
 from tidelog.values.typed.hints import UnfitValue, value_type
+from tidelog.values.typed.unions import fits_several_classes
 from tidelog_events.jsontext import loads
 
 
@@ -35,8 +36,10 @@ class OutputType:
         """Workers write the names of fields, but aliases for a sink or for `ctx.call`. Both are accepted."""
         if self._type.hint is Any:
             return self._type.decode(text)
-        if self._type.is_ambiguous(text, by_name=True):
-            raise UnfitValue("fits several classes of its union. Give each class a Literal field")
+        if self._type.has_union and fits_several_classes(self._type.hint, loads(text)):
+            raise UnfitValue(
+                "fits several classes of a union. Give each class a Literal field, and name dict last"
+            )
         for naming in ({}, {"by_alias": True}):
             # The check gets a value of its own, since a dump uses up iterators.
             agrees = _agrees(loads(text), self._type.dump(self._type.decode(text, by_name=True), **naming))

@@ -1,0 +1,107 @@
+"""Finds a union whose class the JSON of an output leaves open, at any depth of the output's type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import is_dataclass
+from functools import lru_cache
+from itertools import repeat
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NotRequired,
+    ReadOnly,
+    Required,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+from pydantic import BaseModel, Tag
+
+from tidelog.util.annotations import HINT_ERRORS, class_of, without_alias
+from tidelog.values.typed.hints import value_type
+from tidelog_events.jsontext import from_python
+
+
+def fits_several_classes(hint: Any, stored: object) -> bool:
+    """Whether the handler may have returned another class than pydantic makes of any part of this JSON."""
+    if not isinstance(stored, dict | list):
+        return False
+    hint = without_alias(hint)
+    if get_origin(hint) in (Annotated, Required, NotRequired, ReadOnly):
+        return fits_several_classes(get_args(hint)[0], stored)
+    if get_origin(hint) is not Union:
+        return any(fits_several_classes(*part) for part in _parts(hint, stored))
+    text, readings = from_python(stored), list[tuple[Any, object, list[object]]]()
+    for member in get_args(hint):
+        with suppress(Exception):  # it does not fit, or its validators need the model around it
+            reader = value_type(member)
+            value = reader.decode(text, by_name=True)
+            readings.append((member, value, [reader.dump(value), reader.dump(value, by_alias=True)]))
+    has_discriminator = any(isinstance(each, Tag) for member in get_args(hint) for each in get_args(member))
+    if len(readings) > 1 and not has_discriminator:
+        # The order decides a tie, and the cache of types would take `A | B` for `B | A`.
+        members = tuple(member for member, _, _ in readings)
+        union = value_type(Annotated[Union[*members], members])
+        chosen = union.decode(text, by_name=True)
+        written = [stored, union.dump(chosen)]
+        for _, other, dumps in readings:
+            is_excluded = isinstance(other, dict) and _has_tag(chosen, stored)
+            if not is_excluded and _classes(other) != _classes(chosen) and any(d in written for d in dumps):
+                return True
+        readings = [each for each in readings if _classes(each[1]) == _classes(chosen)]
+    return any(fits_several_classes(member, stored) for member, _, _ in readings)
+
+
+def _parts(hint: Any, stored: dict[str, Any] | list[Any]) -> Iterable[tuple[Any, object]]:
+    """The hint and the JSON of each field or item."""
+    cls, arguments = class_of(hint), get_args(hint)
+    if getattr(cls, "__pydantic_root_model__", False):
+        return [(cls.model_fields["root"].annotation, stored)]
+    fields = _field_hints(cls)
+    if isinstance(stored, dict) and fields:
+        given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
+        return [(_filled(fields[key], given), item) for key, item in stored.items() if key in fields]
+    if isinstance(stored, dict):
+        return zip(repeat(arguments[-1]), stored.values()) if arguments else ()
+    if fields or (cls is tuple and ... not in arguments):
+        return zip(fields.values() or arguments, stored, strict=False)
+    return zip(repeat(arguments[0]), stored) if arguments else ()
+
+
+@lru_cache(maxsize=1_024)
+def _field_hints(cls: Any) -> dict[str, Any]:
+    """The hints of a model, a dataclass, a `TypedDict` or a `NamedTuple`, by their aliases and names."""
+    if (fields := getattr(cls, "__pydantic_fields__", None)) is not None:
+        aliases = {each.serialization_alias or name: each.annotation for name, each in fields.items()}
+        return aliases | {name: each.annotation for name, each in fields.items()}
+    with suppress(*HINT_ERRORS):
+        return get_type_hints(cls, include_extras=True)
+    return {}
+
+
+def _filled(hint: Any, given: dict[Any, Any]) -> Any:
+    """The hint of a field with the type arguments of its generic class."""
+    if given and get_origin(hint) and (parameters := getattr(hint, "__parameters__", ())):
+        return hint[tuple(given.get(each, each) for each in parameters)]
+    return next((argument for parameter, argument in given.items() if parameter is hint), hint)
+
+
+def _has_tag(value: Any, stored: Any) -> bool:
+    """Whether the JSON has a `Literal` field of the value's class, which tells it from a plain `dict`."""
+    return any(
+        class_of(hint) is Literal and key in stored for key, hint in _field_hints(value.__class__).items()
+    )
+
+
+def _classes(value: object) -> list[type]:
+    """The classes of the outermost models and dataclasses in a value."""
+    if isinstance(value, BaseModel) or is_dataclass(value):
+        return [type(value)]
+    if not isinstance(value, dict | list | tuple | set | frozenset):
+        return []
+    return [cls for item in (value.values() if isinstance(value, dict) else value) for cls in _classes(item)]
