@@ -11,6 +11,7 @@ from typing import (
     Annotated,
     Any,
     Literal,
+    NamedTuple,
     NotRequired,
     ReadOnly,
     Required,
@@ -27,6 +28,14 @@ from tidelog.values.typed.hints import value_type
 from tidelog_events.jsontext import from_python
 
 
+class _Reading(NamedTuple):
+    """What one member of a union makes of some JSON, and how it writes that again, by name and by alias."""
+
+    member: Any
+    value: object
+    dumps: list[object]
+
+
 def fits_several_classes(hint: Any, stored: object) -> bool:
     """Whether the handler may have returned another class than pydantic makes of any part of this JSON."""
     if not isinstance(stored, dict | list):
@@ -36,25 +45,44 @@ def fits_several_classes(hint: Any, stored: object) -> bool:
         return fits_several_classes(get_args(hint)[0], stored)
     if get_origin(hint) is not Union:
         return any(fits_several_classes(*part) for part in _parts(hint, stored))
-    text, readings = from_python(stored), list[tuple[Any, object, list[object]]]()
-    for member in get_args(hint):
+    readings = _readings(get_args(hint), stored)
+    has_discriminator = any(isinstance(each, Tag) for member in get_args(hint) for each in get_args(member))
+    if len(readings) > 1 and not has_discriminator:
+        chosen = _choice(readings, stored)
+        if any(_is_rival(other, chosen, stored) for other in readings):
+            return True
+        readings = [each for each in readings if _classes(each.value) == _classes(chosen.value)]
+    return any(fits_several_classes(each.member, stored) for each in readings)
+
+
+def _readings(members: Iterable[Any], stored: object) -> list[_Reading]:
+    """The readings of the members that the JSON fits."""
+    text = from_python(stored)
+    readings = []
+    for member in members:
         with suppress(Exception):  # it does not fit, or its validators need the model around it
             reader = value_type(member)
             value = reader.decode(text, by_name=True)
-            readings.append((member, value, [reader.dump(value), reader.dump(value, by_alias=True)]))
-    has_discriminator = any(isinstance(each, Tag) for member in get_args(hint) for each in get_args(member))
-    if len(readings) > 1 and not has_discriminator:
-        # The order decides a tie, and the cache of types would take `A | B` for `B | A`.
-        members = tuple(member for member, _, _ in readings)
-        union = value_type(Annotated[Union[*members], members])
-        chosen = union.decode(text, by_name=True)
-        written = [stored, union.dump(chosen)]
-        for _, other, dumps in readings:
-            is_excluded = isinstance(other, dict) and _has_tag(chosen, stored)
-            if not is_excluded and _classes(other) != _classes(chosen) and any(d in written for d in dumps):
-                return True
-        readings = [each for each in readings if _classes(each[1]) == _classes(chosen)]
-    return any(fits_several_classes(member, stored) for member, _, _ in readings)
+            readings.append(_Reading(member, value, [reader.dump(value), reader.dump(value, by_alias=True)]))
+    return readings
+
+
+def _choice(readings: list[_Reading], stored: object) -> _Reading:
+    """The reading that pydantic prefers."""
+    members = tuple(each.member for each in readings)
+    # The order decides a tie, and the cache of types would take `A | B` for `B | A`.
+    union = value_type(Annotated[Union[*members], members])
+    value = union.decode(from_python(stored), by_name=True)
+    return _Reading(union.hint, value, [stored, union.dump(value)])
+
+
+def _is_rival(other: _Reading, chosen: _Reading, stored: object) -> bool:
+    """Whether a value of other classes would have been written as the chosen one is."""
+    if _classes(other.value) == _classes(chosen.value):
+        return False
+    if isinstance(other.value, dict) and _has_tag(chosen.value, stored):
+        return False
+    return any(dump in chosen.dumps for dump in other.dumps)
 
 
 def _parts(hint: Any, stored: dict[str, Any] | list[Any]) -> Iterable[tuple[Any, object]]:
