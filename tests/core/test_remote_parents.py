@@ -291,6 +291,18 @@ def test_a_follow_up_that_arrives_twice_is_created_once_and_keeps_its_parent() -
     assert (partitions.state(CHILD), partitions.of(CHILD).state.sequence) == (JobState.SCHEDULED, 1)
 
 
+def test_a_follow_up_is_refused_if_a_pending_enqueue_of_another_type_has_its_id() -> None:
+    partitions = Partitions()
+    for parent in (PARENT, OTHER_PARENT):
+        partitions.enqueue(parent)
+    partitions.do(PARENT, playing.claim("a", "w"))
+    success = playing.success(PARENT, follow_ups=[{"job_id": CHILD, "wire_name": "receipt"}])
+    partitions.do(PARENT, playing.report("w", success, command_id="report"))
+    partitions.enqueue(CHILD, OTHER_PARENT)
+    partitions.deliver_all()
+    assert (partitions.results["report"], partitions.results[CHILD]) == ("Invalid", "Ok")
+
+
 def test_a_takeover_keeps_the_order_in_which_dependents_are_released() -> None:
     partitions, children = Partitions(), [f"f/{number}" for number in range(12)]
     partitions.enqueue(PARENT)

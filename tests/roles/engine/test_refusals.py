@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import orjson
 import pytest
+from tests.core.playing import claim, enqueue, report, success
 from tests.roles.engine.house import House
 
 from tidelog.log.port import NewRecord
@@ -41,6 +42,39 @@ async def test_so_is_one_whose_parent_is_unknown_to_another_partition(wide_house
     assert dict(rejected.headers) == {
         "reason": f"UnknownParent: the parent {other}/none does not exist".encode()
     }
+
+
+async def follow_up_elsewhere(house: House, holder: dict, follow_up: dict) -> None:
+    """Let `q/a` succeed with a follow-up whose id another partition has given to `holder`."""
+    assert partition_of("q", 4) != partition_of("shop", 4)
+    await house.ask(enqueue("shop/order-7", command_id="0", **holder))
+    await house.ask(enqueue("q/a", command_id="1"))
+    await house.ask(claim("q", "w", command_id="2"))
+    follow_ups = [{"job_id": "shop/order-7", **follow_up}, {"job_id": "shop/last", "wire_name": "work"}]
+    reply = await house.ask(report("w", success("q/a", follow_ups=follow_ups), command_id="3"))
+    assert reply["results"] == ["Applied"]
+    await house.until_step("enqueued shop/last", partition_of("shop", 4))
+
+
+@pytest.mark.parametrize("parents", [[], ["q/a"]])
+async def test_so_is_a_follow_up_whose_id_another_type_has_and_it_can_be_sent_again(
+    wide_house: House, parents: list[str]
+) -> None:
+    receipt = {"wire_name": "receipt", "payload": {"order": 7}, "parents": parents}
+    async with wide_house.running():
+        await follow_up_elsewhere(wide_house, {"wire_name": "invoice"}, receipt)
+        (rejected,) = await wide_house.rejects()
+        again = orjson.loads(rejected.value) | {"job_id": "shop/receipt-7", "command_id": "4"}
+        assert (await wide_house.ask(again))["result"] == "Ok"
+    assert (again["wire_name"], again["payload"]) == ("receipt", {"order": 7})
+    reason = dict(rejected.headers)["reason"].decode()
+    assert reason.startswith("Invalid: The follow-up shop/order-7 of the type 'receipt' never runs")
+
+
+async def test_a_repeated_follow_up_is_not(wide_house: House) -> None:
+    async with wide_house.running():
+        await follow_up_elsewhere(wide_house, {"wire_name": "invoice"}, {"wire_name": "invoice"})
+    assert await wide_house.rejects() == []
 
 
 async def test_repeats_and_answered_commands_are_not(house: House) -> None:

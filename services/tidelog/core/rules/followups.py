@@ -21,6 +21,7 @@ from tidelog_events.commands import Command, Enqueue, Report, Success
 from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.parsing import parse_command
+from tidelog_events.replies import InvalidReply, Result
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 
@@ -120,6 +121,9 @@ def _read(
 
 
 def _has_other_type(state: PartitionState, job_id: JobId, wire_name: str) -> bool:
+    pending = state.pending.get(job_id)
+    if pending is not None and isinstance(pending.command, Enqueue):
+        return pending.command.wire_name != wire_name
     existing = state.jobs.load(job_id) if state.owns(job_id) else None
     return existing is not None and existing.wire_name != wire_name
 
@@ -140,9 +144,7 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
     if job_id is None:
         raise ValueError("a follow-up has no job id")
     if _has_other_type(state, job_id, command.wire_name):  # its sender has succeeded already
-        decision.warnings += (
-            f"The follow-up {job_id} never runs, because a job of another type has its id.",
-        )
+        _refuse(decision, command)
     if link is None:
         if not state.is_taken(job_id):
             create_job(decision, command, job_id, {}, worker_id=message.worker_id)
@@ -166,6 +168,16 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
         del state.pending[job_id]
     if not is_created:
         decision.messages.append(derive(DependentEnded, link))
+
+
+def _refuse(decision: Decision, command: Enqueue) -> None:
+    """Refuse a follow-up whose id is taken. Nobody awaits the reply, so the command goes to `rejects`."""
+    message = (
+        f"The follow-up {command.job_id} of the type {command.wire_name!r} never runs, because a job of "
+        "another type has its id. Put the job type into the key, and enqueue the follow-up again"
+    )
+    decision.reply(command, Result.INVALID, InvalidReply, field="job_id", message=message)
+    decision.warnings += (f"{message}.",)  # the test harness has no `rejects`
 
 
 def follow_ups_sent(decision: Decision, message: FollowUpsSent) -> None:
