@@ -179,6 +179,56 @@ async def test_a_cancellation_that_came_too_late_undoes_nothing(outcome, project
     assert not (await projection.job(JOB)).cancel_requested
 
 
+def call(story, caller, child, *, has_undo):
+    """Let a running job call a child, which starts to run."""
+    fence = {"worker_id": "worker-1", "attempt": 1}
+    value = {"job_id": child, "wire_name": "work"}
+    story.do("record_step", job_id=caller, **fence, name="call#1:pay", kind="Call", value=value)
+    story.claim("kids")
+    if has_undo:
+        story.do("record_step", job_id=child, **fence, name="on-cancel:card", value=1, marks=["on_cancel"])
+
+
+@pytest.mark.parametrize(
+    ("case", "spared"),
+    [
+        ("the child succeeded", "kids/child"),
+        ("the child passed a point of no return", "kids/child"),
+        ("the grandchild succeeded", "kids/grandchild"),
+        ("the child succeeded above a failed grandchild", "kids/grandchild"),
+        ("the child succeeded without undos", None),
+        ("the child succeeded in the mirror too", None),
+        ("the child was running", None),
+    ],
+)
+async def test_a_cancellation_is_repeated_unless_it_would_undo_a_finished_child(case, spared, projection):
+    lost, mirror = sagas()
+    for story in (lost, mirror):
+        call(story, JOB, "kids/child", has_undo="grandchild" not in case and "without undos" not in case)
+        if "grandchild" in case:
+            call(story, "kids/child", "kids/grandchild", has_undo=True)
+        if "failed" in case:
+            story.report("kids/grandchild", "Failure", error="down", next_due=None)
+        story.pass_time(1)
+    if "no return" in case:
+        fence = {"job_id": "kids/child", "worker_id": "worker-1", "attempt": 1}
+        lost.do("record_step", **fence, name="on-cancel:shipped", value=1, marks=["no_return"])
+    elif "succeeded" in case:
+        lost.report(f"kids/{case.split()[1]}")
+    if "mirror" in case:
+        mirror.report("kids/child")
+    lost.pass_time(1)
+    lost.do("cancel", job_id=JOB)
+
+    left = await repeat(await restore(projection, lost, mirror), mirror, projection)
+    assert (await projection.job(JOB)).cancel_requested == (spared is None)
+    if spared is None:
+        assert left == {}
+    else:
+        assert f"the undos of {spared}" in left[f"cancel {JOB}"]
+        assert not (await projection.job(spared)).cancel_requested
+
+
 async def test_the_controls_of_keys_are_repeated(projection, tables):
     lost, mirror = sagas()
     lost.do("pause_key", queue="*", partition=0, concurrency_key="a/b")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog_events.instants import Instant
 from tidelog_events.steps import StepMark
 from tidelog_postgres.statements import unnest
+from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.tables.position import LoggedEvent
 
 if TYPE_CHECKING:
@@ -62,6 +63,24 @@ SELECT old.* FROM (
 ON CONFLICT DO NOTHING
 """
 _COUNTS: Final = "SELECT action, count(*) FROM tidelog.lost_changes GROUP BY 1 ORDER BY 1"
+_CANNOT_UNDO: Final = "(o.action = 'no_return' OR (o.action, o.name) = ('end', 'Succeeded'))"
+# A cancellation passes down through the children that have not succeeded. A child whose success was lost
+# would have shielded its own children too.
+_FINISHED_CHILD: Final = f"""
+WITH RECURSIVE below (job_id, enqueue_sequence, is_finished) AS (
+    SELECT job_id, enqueue_sequence, false FROM tidelog.jobs WHERE job_id = c.target
+    UNION
+    SELECT j.job_id, j.enqueue_sequence, b.is_finished OR EXISTS (
+        SELECT FROM tidelog.lost_changes o WHERE (o.target, o.enqueued_at) = (j.job_id, j.enqueued_at)
+            AND {_CANNOT_UNDO}
+    ) FROM below b JOIN tidelog.job_steps s USING (job_id), LATERAL (
+        SELECT job_id, enqueue_sequence, enqueued_at, state, caller FROM tidelog.jobs
+        WHERE job_id = s.child ->> 'job_id' OFFSET 0
+    ) j WHERE j.state NOT IN ('Succeeded', 'Cancelled')
+        AND (j.caller ->> 'job_id', (j.caller ->> 'sequence')::bigint) = (b.job_id, b.enqueue_sequence)
+)
+SELECT min(job_id) FROM below j WHERE is_finished AND {Trait.HAS_UNDOS.value}
+"""
 _COMMANDS: Final = f"""
 SELECT {_KEY}, value, actor, command_id, enqueued_at IS NOT NULL AND NOT EXISTS (
     SELECT FROM tidelog.jobs j WHERE j.job_id = c.target AND j.enqueued_at <> c.enqueued_at
@@ -76,8 +95,8 @@ SELECT {_KEY}, value, actor, command_id, enqueued_at IS NOT NULL AND NOT EXISTS 
         )
 ) AS is_outdated, action = 'cancel' AND EXISTS (
     SELECT FROM tidelog.lost_changes o WHERE (o.target, o.enqueued_at) = (c.target, c.enqueued_at)
-        AND (o.action = 'no_return' OR (o.action, o.name) = ('end', 'Succeeded'))
-) AS came_too_late
+        AND {_CANNOT_UNDO}
+) AS came_too_late, CASE action WHEN 'cancel' THEN ({_FINISHED_CHILD}) END AS finished_child
 FROM tidelog.lost_changes c
 WHERE action NOT IN ('step', 'no_return', 'end') AND ({_KEY}) > ($1, $2, $3, $4, $5, $6)
 ORDER BY {_KEY} LIMIT 500
@@ -86,7 +105,11 @@ _REMOVE: Final = f"DELETE FROM tidelog.lost_changes WHERE ({_KEY}) = ($1, $2, $3
 
 
 class LostCommand(NamedTuple):
-    """A saved command. `is_same_job` is false if its target may be another job's id by now."""
+    """A saved command. `is_same_job` is false if its target may be another job's id by now.
+
+    `finished_child` is a job below the target whose undos a cancellation would run only because a success or
+    a point of no return was lost.
+    """
 
     partition: int
     at: Instant
@@ -100,6 +123,7 @@ class LostCommand(NamedTuple):
     is_same_job: bool
     is_outdated: bool
     came_too_late: bool
+    finished_child: str | None
 
 
 class _End(NamedTuple):

@@ -61,6 +61,11 @@ def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
         return "a newer command has changed the same setting"
     if saved.came_too_late:
         return "the job had succeeded or passed a point of no return. Pause it, or it goes forward again"
+    if saved.finished_child is not None:
+        return (
+            f"it would run the undos of {saved.finished_child}, whose work was final. Pause the caller, "
+            "or it goes forward again. Run `tidelog repeat-lost` again once its child has ended"
+        )
     cls, target = commands.COMMANDS_BY_TYPE[saved.action], saved.target
     value: Any = loads(saved.value or NULL)
     if issubclass(cls, commands.QueueCommand):
