@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import closing
 from uuid import uuid4
 
+import psycopg
 import pytest
 from tests.providers.waiting import wait_until
 
 from tidelog import App, Settings
+from tidelog_events.identity import partition_of
 
 FRONTS = ["python", "command", "api", "page", "ticked"]
 SAGAS = """\
 from dataclasses import replace
 
-from tidelog import App, StrictContext
+from tidelog import App, CancelJob, StrictContext
 
 app = App()
 
@@ -29,6 +32,17 @@ async def refund(ctx: StrictContext, tag: str) -> None:
 async def saga(ctx: StrictContext, tag: str) -> None:
     await ctx.on_cancel("charge", replace(refund.job(tag), queue="sagas"))
     await ctx.call("ship", replace(refund.job(tag), queue="unserved"), tags=[tag])
+
+
+@app.job("far-refund")
+async def far_refund(ctx: StrictContext, queue: str) -> None:
+    await ctx.call("transfer", replace(refund.job(""), queue=queue))
+
+
+@app.job("far-saga")
+async def far_saga(ctx: StrictContext, queue: str) -> None:
+    await ctx.on_cancel("charge", replace(far_refund.job(queue), queue="sagas"))
+    raise CancelJob("sold out")
 """
 
 
@@ -102,6 +116,35 @@ def test_a_repeated_cancel_spares_the_undos_that_the_first_has_started(client, a
     undos = waiting(client, tag)
     assert act("cancel", tag) == (1, 0, 1)
     assert waiting(client, tag) == undos
+
+
+async def address_of_tables(site):
+    address = site.installation.variables["TIDELOG_POSTGRES"]
+    async with App(Settings(log=address, postgres=address)).client() as client:
+        return (await client.reads.model()).address
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_ticked_job_is_not_cancelled_while_the_tables_lack_its_caller(site, browser, client):
+    partition = partition_of("sagas", 3)
+    queue = next(f"far-{each}" for each in "abcdefgh" if partition_of(f"far-{each}", 3) != partition)
+    client.get(client.enqueue("refund", {"tag": ""}, queue="sagas", delay=3_600))  # it creates the position
+
+    def rows():
+        return re.findall(
+            r'name="job" form="ticked" value="([^"]+)"', browser.get(f"/jobs?queue={queue}").text
+        )
+
+    with psycopg.connect(asyncio.run(address_of_tables(site))) as lock:
+        lock.execute("SELECT FROM tidelog.projection_position WHERE partition = %s FOR UPDATE", [partition])
+        client.enqueue("far-saga", {"queue": queue}, queue="sagas")
+        wait_until(rows)
+        page = browser.get(f"/jobs?queue={queue}")
+        form = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', page.text))
+        form["job"] = rows()
+        assert browser.post("/ticked/cancel", data=form).status_code == 503
+    wait_until(lambda: "Left alone" in browser.post("/ticked/cancel", data=form).text)
+    assert [job.state for job in client.jobs(queue=queue)] == ["Scheduled"]
 
 
 @pytest.mark.parametrize("front", FRONTS)

@@ -35,7 +35,7 @@ from tidelog.client.lists.bulk_actions import (
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
-from tidelog.inspection.lag import wait_until_fresh
+from tidelog.inspection.lag import FRESH_SECONDS, wait_until_fresh
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
 from tidelog.monitor.pages.actions import read_version
@@ -59,10 +59,11 @@ from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
 from tidelog_projections.read import audit, jobs
+from tidelog_projections.read.job_traits import Trait
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobSummary, JobTab
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from tidelog.client.client import Client
     from tidelog_events.commands import Command
@@ -373,6 +374,16 @@ async def _keep_keys(page: Page, purges: dict[JobId, Command]) -> None:
             purges[job.job_id] = structs.replace(purges[job.job_id], keep_key=True)
 
 
+async def _await_callers(page: Page, job_ids: Collection[JobId]) -> None:
+    """Wait until the tables show whether these jobs work for undos. Raises `ProjectionBehind`."""
+    connections = page.connections
+    projection, topic = await connections.projection(), connections.settings.topics.transitions
+    if not await projection.having(Trait.LACKS_CALLER, job_ids):
+        return
+    if behind := await wait_until_fresh(await connections.log(), topic, projection, None):
+        raise ProjectionBehind(behind[0], FRESH_SECONDS)
+
+
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
 async def run_for_ticked(page: Page) -> Response:
     """Apply an action to the jobs that are ticked, unless they have changed since the user saw them."""
@@ -399,6 +410,8 @@ async def run_for_ticked(page: Page) -> Response:
             uncopied[Result.INVALID] += 1
     if bulk is PURGE:
         await _keep_keys(page, commands)
+    if bulk is CANCEL:
+        await _await_callers(page, commands)
     spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
     sent = await _send_in_order(page, bulk, commands)
