@@ -122,11 +122,12 @@ def test_what_if_follows_each_setting_of_a_queue(name):
         "worker_id",
         "automatic",
         "until",
-        "keeps_tokens",  # what-if fills the bucket at each change of a rate
     }
     ((_, command),) = recording_of([event]).settings
     for field in own:
         assert getattr(command, field) == getattr(event, field), f"whatif/recording.py ignores {field}"
+    if "keeps_tokens" in own:  # a period begins with full buckets
+        ((_, command),) = recording_of([replace(event, keeps_tokens=False)]).settings
     changes = Changes({})
     changes.add(event)
     assert (START, command) in initial_settings(START, changes.queues[event.queue])

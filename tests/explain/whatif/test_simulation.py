@@ -67,7 +67,8 @@ def history(seed, slots, settings, seconds, controls=()):
     plan(START + 21 * SECOND, job_id="q/late1", **late)
     plan(START + 21 * SECOND, job_id="q/late2", parents=["q/late1"], **late)
     for second, command in [(20, {"type": "pause_queue", "duration_seconds": 7}), *controls]:
-        plan(START + second * SECOND, **{"queue": "q", **command})
+        queue = {} if "queues" in command else {"queue": "q"}
+        plan(START + second * SECOND, **queue | command)
     plan(START + 22 * SECOND, type="cancel", job_id="q/late1")
 
     until = START + seconds * SECOND
@@ -123,6 +124,22 @@ def test_it_replays_the_recorded_controls_of_keys_except_for_the_one_that_it_cha
     predicted = answer(recorded, 4, 900, key="a", key_limit="3")
     real = answer(history(3, 4, {"key": "a", "key_limit": "3"}, 900, others), 4, 900)
     assert predicted.unchanged == predicted.recorded != real.recorded == predicted.simulated
+
+
+def declare(second, name, limit):
+    limits = {name: {"limit": limit, "window_seconds": 60, "burst": limit}}
+    return second, {"type": "declare_limits", "queues": {"q": limits}}
+
+
+@pytest.mark.parametrize("name", ["rate", "key_rate"])
+def test_a_declared_change_of_a_rate_keeps_the_tokens_and_an_override_fills_them(name):
+    override = {"type": f"set_{name}_limit", "limit": 12, "window_seconds": 60}
+    controls = [declare(0, name, 10), declare(40, name, 9), (100, override)]
+    recorded = history(3, 4, {}, 900, controls)
+    assert [event.keeps_tokens for event in recorded if "rate" in event.TYPE] == [True, True, False]
+    predicted = answer(recorded, 4, 900, **{name: "30/min"})
+    assert predicted.unchanged == predicted.recorded
+    assert predicted.simulated == answer(history(3, 4, {name: "30/min"}, 900), 4, 900).recorded
 
 
 def test_a_weight_can_be_tried_in_a_queue_without_fair_turns():

@@ -33,6 +33,10 @@ if TYPE_CHECKING:
 Progress: TypeAlias = Callable[[str, int, int], None]
 """Takes the name of a phase, how much of it is done, and its total."""
 
+RateChange: TypeAlias = events.RateLimitSet | events.KeyRateLimitSet
+Setting: TypeAlias = QueueCommand | RateChange
+"""A change of a rate that keeps the tokens stays an event, because the command would fill the buckets."""
+
 _RECORDS_PER_ATTEMPT: Final = 40
 """Bounds how much is read of a partition that other queues or heartbeats fill."""
 
@@ -82,7 +86,7 @@ class Recording:
     """A period of a queue.
 
     Attributes:
-        settings: the commands that pause or limit the queue or its keys, in order, each with its time.
+        settings: the changes that pause or limit the queue or its keys, in order, each with its time.
         first: the sequence and time of the queue's first event.
         slots: the total slots of the workers that served the queue at its busiest.
         guesses_slots: whether the log lacks that number. `slots` is then today's number, or at least `peak`.
@@ -94,7 +98,7 @@ class Recording:
     queue: QueueName
     since: Instant
     until: Instant
-    settings: list[tuple[int, QueueCommand]] = field(default_factory=list)
+    settings: list[tuple[int, Setting]] = field(default_factory=list)
     jobs: list[RecordedJob] = field(default_factory=list)
     first: tuple[Sequence, Instant] | None = None
     slots: int = 0
@@ -126,7 +130,10 @@ class Recorder:
         """Take the next event."""
         if self._recording.first is None:
             self._recording.first = event.sequence, event.at
-        if isinstance(event, events.QueueEvent) and event.AUDIT is not None:
+        if isinstance(event, RateChange) and event.keeps_tokens:
+            self._recording.settings.append((event.at, event))
+            self.size += 1
+        elif isinstance(event, events.QueueEvent) and event.AUDIT is not None:
             command = _setting(event.queue, event.AUDIT.action, to_wire(event))
             self._recording.settings.append((event.at, command))
             self.size += 1

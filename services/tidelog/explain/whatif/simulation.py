@@ -13,6 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from tidelog.core.decide import decide, fire_timers
+from tidelog.core.evolve import evolve
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog_events.causes import is_dropped
@@ -30,11 +31,11 @@ from tidelog_events.commands import (
 )
 from tidelog_events.identity import JobId, Partition, WorkerId
 from tidelog_events.instants import Instant, Micros
-from tidelog_events.transitions import Cancelled, Enqueued, Leased
+from tidelog_events.transitions import Cancelled, Enqueued, Leased, QueueEvent
 
 if TYPE_CHECKING:
     from tidelog.core.decision import Output
-    from tidelog.explain.whatif.recording import Recording
+    from tidelog.explain.whatif.recording import Recording, Setting
 
 _WORKER: Final = WorkerId("simulated")
 _NO_RETENTION: Final = Retention(succeeded=Micros(0), cancelled=Micros(0))
@@ -139,10 +140,10 @@ class QueueSimulation:
             return None
         return self._state.queue(self._recording.queue).next_grant(self._now)
 
-    def _agenda(self) -> Iterator[tuple[int, Command | None]]:
+    def _agenda(self) -> Iterator[tuple[int, Command | Setting | None]]:
         """What clients and operators send, in the order of time."""
         recording = self._recording
-        settings = [(int(recording.since), change) for change in self._changes]
+        settings: list[tuple[int, Setting]] = [(int(recording.since), change) for change in self._changes]
         settings += ((at, rest) for at, each in recording.settings if (rest := self._not_replaced(each)))
         cancels = sorted(
             (job.cancelled_at, index)
@@ -152,8 +153,11 @@ class QueueSimulation:
         cancellations = ((at, Cancel(job_id=self._id(index))) for at, index in cancels)
         return iter(merge(settings, self._arrivals(), cancellations, key=itemgetter(0)))
 
-    def _not_replaced(self, recorded: QueueCommand) -> QueueCommand | None:
+    def _not_replaced(self, recorded: Setting) -> Setting | None:
         """The part of a recorded setting that the changes leave as it was."""
+        if isinstance(recorded, QueueEvent):
+            is_replaced = recorded.AUDIT.action in {change.TYPE for change in self._changes}
+            return None if is_replaced else recorded
         for change in self._changes:
             if isinstance(change, SetKey) and isinstance(recorded, SetKey):
                 if change.concurrency_key == recorded.concurrency_key:
@@ -200,8 +204,11 @@ class QueueSimulation:
     def _id(self, index: int) -> JobId:
         return JobId(f"{self._recording.queue}/{index}")
 
-    def _decide(self, command: Command) -> None:
-        self._take(decide(self._state, command, self._now, ()).outputs)
+    def _decide(self, command: Command | Setting) -> None:
+        if isinstance(command, QueueEvent):
+            evolve(self._state, replace(command, at=self._now, sequence=self._state.sequence))
+        else:
+            self._take(decide(self._state, command, self._now, ()).outputs)
 
     def _take(self, outputs: Iterable[Output]) -> None:
         for event in outputs:
