@@ -10,6 +10,7 @@ from pydantic import BaseModel, Discriminator, Field, JsonValue, RootModel, Tag
 
 from tidelog import App, ValueUnreadable
 from tidelog.testing import Harness
+from tidelog.values.typed.hints import ValueType
 
 
 class Cat(BaseModel, frozen=True):
@@ -97,6 +98,7 @@ async def result_of(hint, value):
         (Cat | dict, {"name": "Tom", "error": "not found"}),
         (dict[str, Any] | Cat, TOM),
         (Fox | dict, {"name": "Tom"}),
+        (list[Fox] | list[dict], [{"name": "Tom"}]),
     ],
     ids=str,
 )
@@ -119,6 +121,8 @@ async def test_a_result_that_may_be_of_another_class_raises(hint, value):
         (Home, Home(cat=TOM)),
         (Cat | dict, {"error": "not found"}),
         (Fox | dict, Fox(name="a")),
+        (list[Fox] | list[dict], [Fox(name="a")]),
+        (dict[str, Fox] | dict[str, Any], {"a": Fox(name="a")}),
         (Fox | dict, {"kind": "other", "name": "a"}),
         (dict[str, str | date], {"day": "2026-01-02"}),
         (tuple[JsonValue, int | str], ({"a": [{}]}, 1)),
@@ -128,3 +132,27 @@ async def test_a_result_that_may_be_of_another_class_raises(hint, value):
 )
 async def test_a_result_that_only_one_class_fits_is_returned(hint, value):
     assert await result_of(hint, value) == value
+
+
+class Branch(TypedDict):
+    kids: list[Branch | Twig]
+    cat: NotRequired[Cat]
+
+
+class Twig(TypedDict):
+    kids: list[Branch | Twig]
+
+
+async def test_the_search_reads_no_part_again_for_each_way_to_it(monkeypatch):
+    depth, tree = 10, {"kids": []}
+    for _ in range(depth):
+        tree = {"kids": [tree]}
+    decode, decodings = ValueType.decode, []
+
+    def counted(self, text, **options):
+        decodings.append(text)
+        return decode(self, text, **options)
+
+    monkeypatch.setattr(ValueType, "decode", counted)
+    assert await result_of(Branch, tree) == tree
+    assert len(decodings) < 10 * depth

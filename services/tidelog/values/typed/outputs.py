@@ -36,7 +36,7 @@ class OutputType:
         """Workers write the names of fields, but aliases for a sink or for `ctx.call`. Both are accepted."""
         if self._type.hint is Any:
             return self._type.decode(text)
-        if self._type.has_union and fits_several_classes(self._type.hint, loads(text)):
+        if self._type.may_confuse_classes and fits_several_classes(self._type.hint, loads(text)):
             raise UnfitValue(
                 "fits several classes of a union. Give each class a Literal field, and name dict last"
             )

@@ -38,21 +38,35 @@ class _Reading(NamedTuple):
 
 def fits_several_classes(hint: Any, stored: object) -> bool:
     """Whether the handler may have returned another class than pydantic makes of any part of this JSON."""
-    if not isinstance(stored, dict | list):
-        return False
-    hint = without_alias(hint)
-    if get_origin(hint) in (Annotated, Required, NotRequired, ReadOnly):
-        return fits_several_classes(get_args(hint)[0], stored)
-    if get_origin(hint) is not Union:
-        return any(fits_several_classes(*part) for part in _parts(hint, stored))
-    readings = _readings(get_args(hint), stored)
-    has_discriminator = any(isinstance(each, Tag) for member in get_args(hint) for each in get_args(member))
+    pending = [(hint, stored)]
+    seen: dict[tuple[int, int], Any] = {}  # it keeps each hint alive, so that no id is used twice
+    while pending:
+        hint, stored = pending.pop()
+        if not isinstance(stored, dict | list) or (id(hint), id(stored)) in seen:
+            continue
+        seen[id(hint), id(stored)] = hint
+        hint = without_alias(hint)
+        if get_origin(hint) in (Annotated, Required, NotRequired, ReadOnly):
+            pending.append((get_args(hint)[0], stored))
+        elif get_origin(hint) is not Union:
+            pending += _parts(hint, stored)
+        elif (members := _possible_members(get_args(hint), stored)) is None:
+            return True
+        else:
+            pending += ((member, stored) for member in members)
+    return False
+
+
+def _possible_members(members: tuple[Any, ...], stored: object) -> list[Any] | None:
+    """The members of a union that may have written the JSON. None if their classes differ."""
+    readings = _readings(members, stored)
+    has_discriminator = any(isinstance(each, Tag) for member in members for each in get_args(member))
     if len(readings) > 1 and not has_discriminator:
         chosen = _choice(readings, stored)
         if any(_is_rival(other, chosen, stored) for other in readings):
-            return True
+            return None
         readings = [each for each in readings if _classes(each.value) == _classes(chosen.value)]
-    return any(fits_several_classes(each.member, stored) for each in readings)
+    return [each.member for each in readings]
 
 
 def _readings(members: Iterable[Any], stored: object) -> list[_Reading]:
@@ -80,7 +94,7 @@ def _is_rival(other: _Reading, chosen: _Reading, stored: object) -> bool:
     """Whether a value of other classes would have been written as the chosen one is."""
     if _classes(other.value) == _classes(chosen.value):
         return False
-    if isinstance(other.value, dict) and _has_tag(chosen.value, stored):
+    if not _classes(other.value) and _has_tag(chosen.value, stored):
         return False
     return any(dump in chosen.dumps for dump in other.dumps)
 
@@ -120,7 +134,15 @@ def _filled(hint: Any, given: dict[Any, Any]) -> Any:
 
 
 def _has_tag(value: Any, stored: Any) -> bool:
-    """Whether the JSON has a `Literal` field of the value's class, which tells it from a plain `dict`."""
+    """Whether the JSON has a `Literal` field of each outermost model, which tells it from a plain `dict`."""
+    if not _classes(value):
+        return True
+    if isinstance(value, list | tuple | set | frozenset) and isinstance(stored, list):
+        return all(map(_has_tag, value, stored, strict=False))
+    if not isinstance(stored, dict):
+        return False
+    if isinstance(value, dict):
+        return all(map(_has_tag, value.values(), stored.values(), strict=False))
     return any(
         class_of(hint) is Literal and key in stored for key, hint in _field_hints(value.__class__).items()
     )
