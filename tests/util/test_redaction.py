@@ -64,13 +64,14 @@ HARMLESS = [
     "GET /services/TEAM/BILLING/invoices, /services/tax/v1/calculateTotalAmount and /bot12345/status",
     "https://shop.example/api/webhooks/42/deliveries_of_the_last_week and http://bot12345:8080/a",
     "https://discord.com/api/webhooks/100000000000000000/messages",
+    "/api/workflows/ETL/2027/customerInvoicesExport and /services/EMEA/V2/getCustomerInvoices",
 ]
 MADE_UP = "hunter2" * 4
 SECRET_PATHS = [
-    ("hooks.slack.com", "/services/T0000/B0000/{}"),
-    ("hooks.slack.com", "/workflows/T0000/A0000/100000000000000000/{}"),
-    ("hooks.slack.com", "/triggers/E0000/1000000000000/{}"),
-    ("hooks.slack.com", "/commands/T0000/1000000000000/{}"),
+    ("hooks.slack.com", "/services/T00000000/B00000000/{}"),
+    ("hooks.slack.com", "/workflows/T00000000/A00000000/100000000000000000/{}"),
+    ("hooks.slack.com", "/triggers/E00000000/1000000000000/{}"),
+    ("hooks.slack.com", "/commands/T00000000/1000000000000/{}"),
     ("discord.com", "/api/webhooks/100000000000000000/{}?wait=true"),
     ("discord.com", "/api/v10/webhooks/100000000000000000/{}/messages/1"),
     ("shop.webhook.office.com", "/webhookb2/0-0@0-0/IncomingWebhook/{}"),
@@ -93,7 +94,8 @@ from tidelog.util.redaction import Redactor
 for start in ("", "a://", "token='"):
     for part in ("a", " ", ":", "@", "[", "\\", "://", "a://a:", "token", "token=", "token=&a", "--", "eyJ-",
                  "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_",
-                 "/services/T000/B000/", "/api/webhooks/1", "/IncomingWebhook/", "/bot1", "/bot100000:"):
+                 "/services/T00000000/B00000000/", "/api/webhooks/1", "/IncomingWebhook/",
+                 "/bot1", "/bot100000:"):
         Redactor()(start + part * (50_000 // len(part)))
 """
     subprocess.run(

@@ -61,7 +61,7 @@ _SECRETS: Final = (
 )
 _SECRET_PATHS: Final = (
     (  # Slack
-        r"/(?:services|workflows|triggers|commands|actions)/[TE][A-Z\d]{2,20}+/(?:[A-Z\d]{1,20}+/){1,2}+"
+        r"/(?:services|workflows|triggers|commands|actions)/[TE][A-Z\d]{8,20}+/(?:[A-Z\d]{1,20}+/){1,2}+"
         r"(?P<token>[A-Za-z\d]{16,}+)"
     ),
     r"/api/(?:v\d{1,2}/)?webhooks/\d{17,20}+/(?P<token>[\w-]{20,}+)",  # Discord
