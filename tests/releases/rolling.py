@@ -139,10 +139,20 @@ def enqueue_saga(site: Site) -> None:
     site.run("new", "enqueue", "saga", "--queue", "trips", "--key", "saga", "--timeout", str(SECONDS))
 
 
+def has_new_tables(site: Site) -> bool:
+    try:
+        site.run("new", "doctor", "--only", "postgres")
+    except UpgradeFailed:
+        return False
+    return True
+
+
 def deploy(site: Site, age: str, roles: Sequence[str]) -> None:
     """Start these roles at once, and then stop all earlier processes, as an ordinary deploy does."""
     earlier = list(reversed(site.running))
     for role in roles:
+        if (age, role) == ("new", "client"):  # without `init`, its reads may fail until a role has upgraded
+            site.wait_until("the upgrade of the tables", lambda: has_new_tables(site))
         site.start(age, role)
     site.keep_working(f"the {age} release runs beside the other one: {', '.join(roles)}")
     site.stop(*earlier)
