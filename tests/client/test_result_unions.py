@@ -100,7 +100,6 @@ async def result_of(hint, value):
         (Fox | dict, {"name": "Tom"}),
         (list[Fox] | list[dict], [{"name": "Tom"}]),
     ],
-    ids=str,
 )
 async def test_a_result_that_may_be_of_another_class_raises(hint, value):
     with pytest.raises(ValueUnreadable, match=r"several classes.*Literal field.*returns the JSON"):
@@ -128,7 +127,6 @@ async def test_a_result_that_may_be_of_another_class_raises(hint, value):
         (tuple[JsonValue, int | str], ({"a": [{}]}, 1)),
         (Tree, {"a": [1, {"b": []}]}),
     ],
-    ids=str,
 )
 async def test_a_result_that_only_one_class_fits_is_returned(hint, value):
     assert await result_of(hint, value) == value
