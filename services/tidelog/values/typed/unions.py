@@ -28,7 +28,7 @@ from tidelog.values.typed.hints import value_type
 from tidelog_events.jsontext import from_python
 
 
-class _Reading(NamedTuple):
+class _MemberReading(NamedTuple):
     """What one member of a union makes of some JSON, and how it writes that again, by name and by alias."""
 
     member: Any
@@ -69,7 +69,7 @@ def _possible_members(members: tuple[Any, ...], stored: object) -> list[Any] | N
     return [each.member for each in readings]
 
 
-def _readings(members: Iterable[Any], stored: object) -> list[_Reading]:
+def _readings(members: Iterable[Any], stored: object) -> list[_MemberReading]:
     """The readings of the members that the JSON fits."""
     text = from_python(stored)
     readings = []
@@ -77,20 +77,22 @@ def _readings(members: Iterable[Any], stored: object) -> list[_Reading]:
         with suppress(Exception):  # it does not fit, or its validators need the model around it
             reader = value_type(member)
             value = reader.decode(text, by_name=True)
-            readings.append(_Reading(member, value, [reader.dump(value), reader.dump(value, by_alias=True)]))
+            readings.append(
+                _MemberReading(member, value, [reader.dump(value), reader.dump(value, by_alias=True)])
+            )
     return readings
 
 
-def _choice(readings: list[_Reading], stored: object) -> _Reading:
+def _choice(readings: list[_MemberReading], stored: object) -> _MemberReading:
     """The reading that pydantic prefers."""
     members = tuple(each.member for each in readings)
     # The order decides a tie, and the cache of types would take `A | B` for `B | A`.
     union = value_type(Annotated[Union[*members], members])
     value = union.decode(from_python(stored), by_name=True)
-    return _Reading(union.hint, value, [stored, union.dump(value)])
+    return _MemberReading(union.hint, value, [stored, union.dump(value)])
 
 
-def _is_rival(other: _Reading, chosen: _Reading, stored: object) -> bool:
+def _is_rival(other: _MemberReading, chosen: _MemberReading, stored: object) -> bool:
     """Whether a value of other classes would have been written as the chosen one is."""
     if _classes(other.value) == _classes(chosen.value):
         return False
