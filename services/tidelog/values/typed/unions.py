@@ -21,7 +21,7 @@ from typing import (
     get_type_hints,
 )
 
-from pydantic import BaseModel, Tag
+from pydantic import BaseModel, RootModel, Tag
 
 from tidelog.util.annotations import HINT_ERRORS, class_of, without_alias
 from tidelog.values.typed.hints import value_type
@@ -104,7 +104,7 @@ def _is_rival(other: _MemberReading, chosen: _MemberReading, stored: object) -> 
 def _parts(hint: Any, stored: dict[str, Any] | list[Any]) -> Iterable[tuple[Any, object]]:
     """The hint and the JSON of each field or item."""
     cls, arguments = class_of(hint), get_args(hint)
-    if getattr(cls, "__pydantic_root_model__", False):
+    if isinstance(cls, type) and issubclass(cls, RootModel):
         return [(cls.model_fields["root"].annotation, stored)]
     fields = _field_hints(cls)
     if isinstance(stored, dict) and fields:
