@@ -21,7 +21,7 @@ import typer
 
 from bench.figures import MeasureFailed
 from bench.installation import EMBEDDED, Installation, RunningRole, addresses, running
-from bench.jobs import holder
+from bench.jobs import QUEUE, holder
 from bench.trees import packages_of, tree_of
 from tidelog import Client, JobRequest
 from tidelog.log.address import open_log
@@ -58,7 +58,7 @@ async def _measure(address: str, folder: str, backlog: _Backlog) -> float:
             return await stack.enter_async_context(role)
 
         async def report(what: str, began: float) -> None:
-            await client.enqueue(backlog.job(), timeout=_REPLY_SECONDS)
+            await client.resume_queue(QUEUE, timeout=_REPLY_SECONDS)  # an enqueue may not wait for an engine
             seconds, each, peak = (
                 time.monotonic() - began,
                 (owner.memory_bytes - empty) / jobs,

@@ -43,3 +43,14 @@ def test_an_old_installation_beside_a_new_one() -> None:
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout.count(" ms, ") == 6
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("own_postgres")
+def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> None:
+    command = [sys.executable, "-m", "bench.waiting", "--jobs=10000"]
+    result = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
+    )
+    assert result.returncode == 0, result.stderr
+    assert ": 0.0 s" not in result.stdout
