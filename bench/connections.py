@@ -19,6 +19,7 @@ import typer
 from bench.installation import roomy_postgres, running
 from tidelog import App, Client, Settings
 from tidelog.log.topics import Topics
+from tidelog.monitor.security.access import AccessFile
 
 _QUEUES = [f"q{number}" for number in range(24)]
 _CALLERS = 50
@@ -48,9 +49,10 @@ async def _call(client: Client) -> None:
         await client.wait(job_id, timeout=_START_SECONDS)
 
 
-async def _read_the_monitor(port: int) -> None:
+async def _read_the_monitor(port: int, token: str) -> None:
     started_by = time.monotonic() + _START_SECONDS
-    async with httpx.AsyncClient(trust_env=False, timeout=60) as browser:
+    headers = {"Authorization": f"Bearer {token}"}
+    async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=60) as browser:
         for route in cycle(_ROUTES):
             try:
                 answer = await browser.get(f"http://127.0.0.1:{port}/api/v1/{route}")
@@ -79,15 +81,16 @@ async def _measure(commands: Sequence[Sequence[str]], port: int) -> Counter[str]
         variables = os.environ | {"TIDELOG_POSTGRES": dsn}
         init = await asyncio.create_subprocess_exec(sys.executable, "-m", "tidelog", "init", env=variables)
         await init.wait()
+        access = f"{folder}/monitor.toml"
+        token = AccessFile(access).add_token("reader", "view", None)
         for arguments in commands:
             address = _named(dsn, arguments[0])
-            await roles.enter_async_context(
-                running(arguments, address, Topics(), folder, TIDELOG_POSTGRES=address)
-            )
+            own = {"TIDELOG_POSTGRES": address, "TIDELOG_MONITOR_ACCESS": access}
+            await roles.enter_async_context(running(arguments, address, Topics(), folder, **own))
         settings = Settings(postgres=_named(dsn, "client"))
         async with App(settings).client() as client, asyncio.TaskGroup() as group:
             beside = [group.create_task(_count(dsn, peaks))]
-            beside += [group.create_task(_read_the_monitor(port)) for _ in range(_READERS)]
+            beside += [group.create_task(_read_the_monitor(port, token)) for _ in range(_READERS)]
             await asyncio.gather(*(_call(client) for _ in range(_CALLERS)))
             for task in beside:
                 task.cancel()
