@@ -23,7 +23,6 @@ from tidelog.monitor.security.access import AccessFile
 
 _QUEUES = [f"q{number}" for number in range(24)]
 _CALLERS = 50
-_JOBS_OF_A_CALLER = 80
 _READERS = 20
 _ROUTES = ["jobs", "queues", "workers", "statistics", "failures", "partitions", "observers", "problems"]
 _START_SECONDS = 60
@@ -42,8 +41,8 @@ def _named(dsn: str, name: str) -> str:
     return f"{dsn}{separator}application_name={name}"
 
 
-async def _call(client: Client) -> None:
-    for queue in islice(cycle(_QUEUES), _JOBS_OF_A_CALLER):
+async def _call(client: Client, jobs: int) -> None:
+    for queue in islice(cycle(_QUEUES), jobs):
         job_id = await client.enqueue(nothing.job(), queue=queue, timeout=_START_SECONDS)
         await client.get(job_id)
         await client.wait(job_id, timeout=_START_SECONDS)
@@ -74,7 +73,7 @@ async def _count(dsn: str, peaks: Counter[str]) -> None:
         await connection.close()
 
 
-async def _measure(commands: Sequence[Sequence[str]], port: int) -> Counter[str]:
+async def _measure(commands: Sequence[Sequence[str]], port: int, jobs: int) -> Counter[str]:
     """Run each command in a process, and return the peaks by its name. The monitor listens on `port`."""
     peaks: Counter[str] = Counter()
     async with roomy_postgres() as (dsn, folder), AsyncExitStack() as roles:
@@ -91,14 +90,14 @@ async def _measure(commands: Sequence[Sequence[str]], port: int) -> Counter[str]
         async with App(settings).client() as client, asyncio.TaskGroup() as group:
             beside = [group.create_task(_count(dsn, peaks))]
             beside += [group.create_task(_read_the_monitor(port, token)) for _ in range(_READERS)]
-            await asyncio.gather(*(_call(client) for _ in range(_CALLERS)))
+            await asyncio.gather(*(_call(client, jobs // _CALLERS) for _ in range(_CALLERS)))
             for task in beside:
                 task.cancel()
     return peaks
 
 
-def main() -> None:
-    """Let fifty callers enqueue, read and await 4,000 jobs in 24 queues, beside twenty readers of the API."""
+def main(jobs: int = 4_000) -> None:
+    """Let fifty callers enqueue, read and await jobs in 24 queues, beside twenty readers of the API."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     handlers = ["bench.connections:app", "--weights", ",".join(f"{queue}=1" for queue in _QUEUES)]
@@ -106,7 +105,7 @@ def main() -> None:
     together = [["up", *handlers, "--no-monitor"], monitor]
     apart = [["engine"], ["projector"], ["worker", *handlers], monitor]
     for commands in (together, apart):
-        peaks = asyncio.run(_measure(commands, port))
+        peaks = asyncio.run(_measure(commands, port, jobs))
         typer.echo(", ".join(f"{name}: {count}" for name, count in peaks.most_common()))
 
 

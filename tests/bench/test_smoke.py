@@ -59,9 +59,9 @@ def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> N
 @pytest.mark.long
 @pytest.mark.usefixtures("own_postgres")
 def test_the_connections_of_each_role_are_counted() -> None:
-    command = [sys.executable, "-m", "bench.connections"]
+    command = [sys.executable, "-m", "bench.connections", "--jobs=100"]
     result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("monitor: ") == 2
