@@ -48,7 +48,7 @@ async def _call(client: Client, jobs: int) -> None:
         await client.wait(job_id, timeout=_START_SECONDS)
 
 
-async def _read_the_monitor(port: int, token: str) -> None:
+async def _read_the_monitor(port: int, token: str, has_answered: asyncio.Event) -> None:
     started_by = time.monotonic() + _START_SECONDS
     headers = {"Authorization": f"Bearer {token}"}
     async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=60) as browser:
@@ -56,6 +56,7 @@ async def _read_the_monitor(port: int, token: str) -> None:
             try:
                 answer = await browser.get(f"http://127.0.0.1:{port}/api/v1/{route}")
                 answer.raise_for_status()
+                has_answered.set()
             except httpx.ConnectError:
                 if time.monotonic() > started_by:
                     raise
@@ -89,7 +90,11 @@ async def _measure(commands: Sequence[Sequence[str]], port: int, jobs: int) -> C
         settings = Settings(postgres=_named(dsn, "client"))
         async with App(settings).client() as client, asyncio.TaskGroup() as group:
             beside = [group.create_task(_count(dsn, peaks))]
-            beside += [group.create_task(_read_the_monitor(port, token)) for _ in range(_READERS)]
+            has_answered = asyncio.Event()
+            beside += [
+                group.create_task(_read_the_monitor(port, token, has_answered)) for _ in range(_READERS)
+            ]
+            await has_answered.wait()
             await asyncio.gather(*(_call(client, jobs // _CALLERS) for _ in range(_CALLERS)))
             for task in beside:
                 task.cancel()

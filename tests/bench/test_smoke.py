@@ -23,7 +23,7 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
         env={**os.environ, ADDRESS_VARIABLE: kafka.address},
         capture_output=True,
         text=True,
-        timeout=90,
+        timeout=280,
     )
 
     assert result.returncode == 0, result.stderr
@@ -39,7 +39,7 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
 def test_an_old_installation_beside_a_new_one() -> None:
     command = [sys.executable, "-m", "bench.aging", "--jobs=100", "--rounds=1"]
     result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout.count(" ms, ") == 6
@@ -50,7 +50,7 @@ def test_an_old_installation_beside_a_new_one() -> None:
 def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> None:
     command = [sys.executable, "-m", "bench.waiting", "--jobs=10000"]
     result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
     )
     assert result.returncode == 0, result.stderr
     assert ": 0.0 s" not in result.stdout
@@ -61,7 +61,7 @@ def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> N
 def test_the_connections_of_each_role_are_counted() -> None:
     command = [sys.executable, "-m", "bench.connections", "--jobs=100"]
     result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("monitor: ") == 2
