@@ -13,6 +13,15 @@ from tests.providers.kafka import ADDRESS_VARIABLE, GivenBroker
 from tests.providers.kafka_broker import Broker
 
 
+def output_of(*arguments: str) -> str:
+    command = [sys.executable, "-m", *arguments]
+    result = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
 @pytest.mark.long
 def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     file = tmp_path / "results.json"
@@ -37,31 +46,16 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("own_postgres")
 def test_an_old_installation_beside_a_new_one() -> None:
-    command = [sys.executable, "-m", "bench.aging", "--jobs=100", "--rounds=1"]
-    result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
-    )
-    assert result.returncode == 0, result.stderr
-    assert result.stdout.count(" ms, ") == 6
+    assert output_of("bench.aging", "--jobs=100", "--rounds=1").count(" ms, ") == 6
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("own_postgres")
 def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> None:
-    command = [sys.executable, "-m", "bench.waiting", "--jobs=10000"]
-    result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
-    )
-    assert result.returncode == 0, result.stderr
-    assert ": 0.0 s" not in result.stdout
+    assert ": 0.0 s" not in output_of("bench.waiting", "--jobs=10000")
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("own_postgres")
 def test_the_connections_of_each_role_are_counted() -> None:
-    command = [sys.executable, "-m", "bench.connections", "--jobs=100"]
-    result = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280
-    )
-    assert result.returncode == 0, result.stderr
-    assert result.stdout.count("monitor: ") == 2
+    assert output_of("bench.connections", "--jobs=100").count("monitor: ") == 2
