@@ -1,7 +1,5 @@
 """The command line of the bench."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Each case gets a new server with JIT and default settings, and `tidelog up` with
 CPU time of all processes of the server, until the tables show that the jobs have succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

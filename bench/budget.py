@@ -1,7 +1,5 @@
 """What a whole system uses: the CPU time of all its processes and servers, WAL, disk and requests."""
 
-from __future__ import annotations
-
 import ctypes
 import time
 from collections.abc import Iterable

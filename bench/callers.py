@@ -4,8 +4,6 @@ Each caller holds its lease while its children run in another queue. The claims 
 callers' queue. They take turns with claims in a queue whose running jobs call nothing.
 """
 
-from __future__ import annotations
-
 from statistics import median
 
 import typer

@@ -4,8 +4,6 @@ One worker works off a backlog. The inserts go into another Postgres, through a 
 Then jobs arrive at random times, followed by a burst, for a service that takes two calls a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

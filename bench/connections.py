@@ -1,7 +1,5 @@
 """The most connections that each role holds under load, with the log in Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@ The workers wait for jobs of a queue that has none. Each client has paused anoth
 the reply. So they do nothing, and only stand by.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -3,8 +3,6 @@
 One client awaits each enqueue in turn. No worker runs, so the figures are those of the client and the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Measures what encryption adds to a job with a payload of 1 KB: no log, no processes."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

@@ -5,8 +5,6 @@ keys, and a worker runs its new jobs at a steady rate. The standstill is the lon
 to a client that keeps asking a queue of each partition. A new installation is measured too, for comparison.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

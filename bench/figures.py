@@ -1,7 +1,5 @@
 """Figures, their targets, and readings of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import median
 

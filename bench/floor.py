@@ -1,7 +1,5 @@
 """The least that a job's hop costs on Kafka: a command, and a reply in one transaction, without Tidelog."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

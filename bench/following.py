@@ -1,7 +1,5 @@
 """The delay between `ctx.emit` and its followers, which share one process beside `tidelog up`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The connections and the rate of several processes with `running(app)`, or beside an earlier commit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """An installation to measure: a log with new topics, an engine and a worker, each role in its own process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

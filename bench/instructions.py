@@ -4,8 +4,6 @@ Times vary by far more than 1 % from run to run, and the counts of Valgrind by l
 same Python and libraries. A short run is subtracted from a long one, which leaves out the start.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The jobs of the bench. `tidelog worker bench.jobs:app` runs them."""
 
-from __future__ import annotations
-
 import time
 from statistics import median
 

@@ -4,8 +4,6 @@ Each queue has the same due jobs. Its twin also has controls for each key, and j
 two take turns, so a busy machine slows down both.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from random import Random

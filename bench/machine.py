@@ -1,7 +1,5 @@
 """Describes the machine and the software, so that results can be compared."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

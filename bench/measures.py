@@ -1,7 +1,5 @@
 """The measures. Each uses a new installation, so that the order does not matter."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ It prints the buffers of Postgres that each query accesses, which do not depend 
 Then it prints how long the monitor takes for each page, and how large the page is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import math

@@ -4,8 +4,6 @@ The core writes the events of random jobs into a log. The command then runs in a
 times include its start, and its memory is not that of the benchmark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -4,8 +4,6 @@ Each tool gets a new Postgres, one process that enqueues, and one worker. They t
 slows down all of them. `scenarios.py` has what is measured.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

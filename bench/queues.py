@@ -3,8 +3,6 @@
 The engine and each worker have a process. CPU times include the client and the log's server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -5,8 +5,6 @@ checkout, with the default delay. The worker of the commit 8a18f592 does not cat
 comparison with it shows what that costs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The connections of the recommended installation, before and during a rolling deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

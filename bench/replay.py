@@ -4,8 +4,6 @@ Each handler runs as one job in the test harness, so no server takes part. The t
 commit, it shows how the time of a strict handler grows with its calls.
 """
 
-from __future__ import annotations
-
 from statistics import median
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Formats the results: a table for people, and JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime

@@ -3,8 +3,6 @@
 `python -m bench.requests …` is `tidelog …` with counting.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

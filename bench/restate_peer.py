@@ -4,8 +4,6 @@ Restate's server asks the internet for its latest release at each start. So the 
 callers run in a network namespace that has only the loopback interface, where all ports are free too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Measures an engine whose partition has many ended jobs: `python -m bench.retained --jobs 1000000`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Measures the rules of the core alone: no log, no processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from statistics import median

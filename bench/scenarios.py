@@ -3,8 +3,6 @@
 It has a process of its own, so that the interpreter can be that of the peers, or of an earlier release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ Such a process reads commands from its standard input, and prints how often it h
 the same time, as a web server does, and `insert` inserts as many bytes into a table without Tidelog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

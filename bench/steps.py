@@ -1,7 +1,5 @@
 """The measures of steps: what one costs, what a call costs, and what sleeping jobs cost an engine."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import AsyncIterator

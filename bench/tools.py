@@ -3,8 +3,6 @@
 Earlier releases run this file too, so it uses only what they have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """The jobs of `bench.topics`, each with its own source."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The measures of sources and sinks. They need Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

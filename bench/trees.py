@@ -1,7 +1,5 @@
 """Runs a program with the packages of this tree or of a commit, and with the same Python and libraries."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ All jobs are in one partition. One engine accepts them and is killed. Another on
 as in a new pod, is restarted, and then lets a worker finish them. Times count until the next reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

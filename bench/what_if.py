@@ -1,7 +1,5 @@
 """Measures `tidelog what-if` on 100,000 jobs in an embedded log: `python -m bench.what_if`."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

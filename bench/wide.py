@@ -4,8 +4,6 @@ Each branch calls a child that takes between 1 and 9 seconds. The children run i
 time of the first one belongs to the wide job alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Annotated

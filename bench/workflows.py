@@ -3,8 +3,6 @@
 Each step is recorded before the next one starts, and each caller waits for its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

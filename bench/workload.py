@@ -1,7 +1,5 @@
 """The work that the durable jobs of all tools do in the scenarios `steps`, `wide` and `long`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STEPS: Final = ("first", "second", "third")

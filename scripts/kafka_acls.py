@@ -4,8 +4,6 @@ It writes the table in `docs/reference/kafka-acls.md`, and `deploy/kafka-acls.sh
 `tests/log/kafka/test_acls.py` applies that script to a broker, and runs every role and command.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

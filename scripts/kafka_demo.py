@@ -1,7 +1,5 @@
 """Runs `tidelog demo` on a Kafka broker that exists only for this run: `make demo LOG=kafka`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

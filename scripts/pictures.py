@@ -3,8 +3,6 @@
 `make pictures` runs it. It needs Chromium, and the font Inter for the same look (`fonts-inter` in Debian).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A role at work in a test: it runs until the end of a block, and is stopped as SIGTERM stops it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

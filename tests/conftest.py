@@ -1,7 +1,5 @@
 """The settings of all tests. `plugins` has the shared fixtures, and the checks that every test gets."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterator
 from functools import cache

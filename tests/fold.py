@@ -4,8 +4,6 @@ The product folds by the type of each event; this one by what must be true in ea
 compare it with the records of the core, the audits with the rows of Postgres.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self

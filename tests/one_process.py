@@ -1,7 +1,5 @@
 """An installation whose roles run in the test's process: a real Postgres, and a log in memory for Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Connections are closed even if the task that closes them is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ private names that have neither. It cannot find a name that is merely undocument
 is only overridden.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Runs mypy and pyright on a folder of programs as their user would, without this project's configuration."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

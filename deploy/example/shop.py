@@ -1,7 +1,5 @@
 """The jobs and the observer of a shop. docker-compose.yml and the Kustomize base run them."""
 
-from __future__ import annotations
-
 import asyncpg
 
 from tidelog import App, JobContext, ObserverContext, Retry, StrictContext

@@ -1,7 +1,5 @@
 """Exponential backoff, for all packages. `tidelog.util.clock.Backoff` adds the waiting."""
 
-from __future__ import annotations
-
 
 class ExponentialDelay:
     """A delay that grows by `factor` each time it is taken, from `first` up to `longest` seconds.

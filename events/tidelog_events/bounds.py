@@ -1,7 +1,5 @@
 """The bounds of commands (docs/protocol/commands.md). A value equal to its bound is valid."""
 
-from __future__ import annotations
-
 MAX_PAYLOAD_BYTES = 65_536
 """Payloads and outputs are measured as compact UTF-8 JSON."""
 MAX_OUTPUT_BYTES = 65_536

@@ -1,7 +1,5 @@
 """How events, records and grants describe a job that calls another job (docs/protocol/steps.md)."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 
 from tidelog_events.identity import JobId, QueueName, Sequence

@@ -4,8 +4,6 @@ Events and tables store a cause as text, so the strings here must never change. 
 parses them. All other code uses `CancelCause`, or the functions at the end.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ Every release can read the events of all earlier ones (docs/protocol/events.md).
 unknown types, and stops at an unknown version. Version 1 is written without a `version` field.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache

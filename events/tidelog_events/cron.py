@@ -12,8 +12,6 @@ Ticks are counted and searched in periods with a constant offset from UTC, so a 
 milliseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache

@@ -4,8 +4,6 @@ cronsim parses the fields and says which days match. Times are counted and searc
 only step from one to the next, and a year of ticks every second has 31 million of them.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Sequence

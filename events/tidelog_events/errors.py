@@ -1,7 +1,5 @@
 """The base class of Tidelog's exceptions, and the advice that errors of all packages share."""
 
-from __future__ import annotations
-
 
 class TidelogError(Exception):
     """The base of all exceptions of Tidelog. The message says what happened, to what, and what to do."""

@@ -3,8 +3,6 @@
 The annotations in the class of a command say what each field accepts: `queue: Annotated[QueueName, QUEUE]`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A job id starts with the name of its queue, and a queue belongs to one partition
 the partition of a job.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Times and durations: microseconds in memory, RFC 3339 and seconds in JSON (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Parses and writes JSON as RFC 8259 defines it, with integers of any size (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The limits of a queue as one value, which code declares (docs/how-to/queues.md#declared-limits)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from enum import StrEnum
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Parses and validates commands (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

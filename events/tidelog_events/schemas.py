@@ -7,8 +7,6 @@ Commands must not have unknown fields. Events and replies may have some, which r
 `python -m tidelog_events.schemas FOLDER` writes the files. The project keeps them in `docs/schemas`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

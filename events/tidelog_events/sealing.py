@@ -7,8 +7,6 @@ The secret is on `commands`, whose readers see all outputs in the reports of wor
 The cipher is AES-SIV, which needs no nonce. So the core can seal without randomness.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from hashlib import sha256
 from typing import TYPE_CHECKING

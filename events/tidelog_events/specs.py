@@ -1,7 +1,5 @@
 """The fields of jobs and schedules that commands, events, records and grants have in common."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 Commands and events have one strict form (`instants`, `cronfields`). These functions convert to it.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """The states of a job and their ordinals (docs/protocol/events.md)."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

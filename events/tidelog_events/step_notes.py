@@ -4,8 +4,6 @@ Notes travel with commands that are sent anyway, and the engine only copies them
 and no replay depends on them, so a worker may leave some out.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias
 

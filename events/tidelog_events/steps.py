@@ -1,7 +1,5 @@
 """The steps of a job and its waits, as commands, events and grants have them (docs/protocol/steps.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

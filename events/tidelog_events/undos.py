@@ -11,8 +11,6 @@ A job that books a hotel and is then cancelled has these steps:
 If the handler or a signal has used such names, the engine picks a number: `cancelled2` and `undo2:hotel`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from itertools import count
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The base class of messages, and their encoding as JSON."""
 
-from __future__ import annotations
-
 import annotationlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial, reduce

@@ -5,8 +5,6 @@ every host. A zone is named by its key in that database, including old names (`E
 such as `+02:00` is not a key, but `Etc/GMT-2` is. Its sign is inverted, as in POSIX.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ No message has any part of a password. In an address that does not parse, any wo
 quote nothing but the names of known options.
 """
 
-from __future__ import annotations
-
 import asyncio
 import configparser
 import os

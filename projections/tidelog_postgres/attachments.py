@@ -4,8 +4,6 @@ Owners, grants, comments and settings are set again. Anything else, such as a po
 recreated: the change that would lose it is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Container, Iterable, Sequence
 from contextlib import asynccontextmanager
 from importlib.resources import files

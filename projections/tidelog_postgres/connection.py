@@ -1,7 +1,5 @@
 """The connection pool: retries after lost connections, and how values are encoded."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

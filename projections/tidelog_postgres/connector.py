@@ -9,8 +9,6 @@ the process then replace their connections to the former primary too, since that
 A slow statement may also wait for the lock of a frozen process, so each look ends those: see `silence.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Several processes may use one folder. Each has a shared lock on it, which the ke
 is killed. The last process gets an exclusive lock, and stops the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

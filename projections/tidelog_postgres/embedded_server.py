@@ -4,8 +4,6 @@ The server trusts whoever reaches its socket. So the socket is always in a folde
 account can enter: the data folder, or, if that path is too long for a socket, one in `/tmp`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -3,8 +3,6 @@
 The classes are named after the projection, since users catch them there. The log converts them to its own.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog_events.errors import TidelogError

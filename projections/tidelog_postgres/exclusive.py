@@ -12,8 +12,6 @@ may wake up at any line, so the lock alone does not stop its writes. Each write 
   and the brokers reject the older epoch. See `tidelog/admin/move/target.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Who holds locks, old snapshots or connections. These queries need no rights, and wait for no table."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -11,8 +11,6 @@ A build belongs to the server, which finishes it even if the process that began 
 web server that replaces its processes every few minutes would never complete a long one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -6,8 +6,6 @@ the log do so for each call. A pooler shares its sessions with the application, 
 only for a transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final

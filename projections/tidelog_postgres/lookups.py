@@ -7,8 +7,6 @@ Under `SETTINGS`, the forms in this module leave it only the right plan.
 `key` is always the first column of the table's primary key.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # ruff: noqa: S608  the statements contain only our own identifiers

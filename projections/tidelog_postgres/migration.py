@@ -18,8 +18,6 @@ What users have attached to something that a migration replaces is kept, or the 
 `attachments.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

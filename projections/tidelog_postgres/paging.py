@@ -4,8 +4,6 @@ A page starts after a key (time and id), not at an offset. So every page costs t
 that are added or deleted between two pages neither repeat nor hide others.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2b
 from typing import Final

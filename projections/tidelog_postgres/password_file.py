@@ -1,7 +1,5 @@
 """Reads libpq's password file. asyncpg reads it too, but leaves the escapes in the password."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """One polling loop for all callers that wait for rows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping

@@ -5,8 +5,6 @@ programs, even below a private home. Each closed folder on the way gets an ACL e
 ACLs, the folder gets the account's own group instead, if its present group has no rights that it would lose.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

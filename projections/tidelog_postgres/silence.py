@@ -6,8 +6,6 @@ needs the lock ends the silent session, which takes no right beyond the privileg
 A session that is in nobody's way may be as slow as it likes.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeAlias

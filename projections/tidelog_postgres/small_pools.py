@@ -5,8 +5,6 @@ soft: a statement that has waited long gets another connection. So a lock, a slo
 delays the other statements only by a bounded time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

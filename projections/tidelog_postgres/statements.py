@@ -3,8 +3,6 @@
 Rows are sent as one array for each column. `unnest` turns the arrays back into rows.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeAlias, overload

@@ -7,8 +7,6 @@ The required version is the highest number in the columns `version` and `extende
 looks for it. Only the log has the second column. The column `added_to` has the number of a newer migration.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Explains why TLS has failed on a new connection. The log in Kafka uses it too."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path

@@ -5,8 +5,6 @@ changes nothing, two projectors of one partition wait for each other, and after 
 still match.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar, cast

@@ -1,7 +1,5 @@
 """Errors of the projection. Messages show the address of Postgres without the password."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog_postgres.errors import *  # noqa: F403  programs and stored errors name them here

@@ -1,7 +1,5 @@
 """Deletes and merges the rows that are too old to keep, in slices that each have a transaction."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

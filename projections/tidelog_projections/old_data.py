@@ -6,8 +6,6 @@ The table is renamed, and an empty one is dropped in its place. The view `queue_
 Users' views follow a renamed table, so they are then moved to that view.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ from the transitions that the log still has. These are applied as by a projector
 already includes them. The audit of the events that retention has deleted is taken from the old tables.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

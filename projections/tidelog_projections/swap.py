@@ -5,8 +5,6 @@ triggers and subscribers see only real changes. Only a schema that lacks somethi
 if nothing would be lost with it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 

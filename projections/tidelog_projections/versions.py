@@ -1,7 +1,5 @@
 """The schema of the projection with its migrations, which are in `schema/`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog_postgres.connection import SCHEMA

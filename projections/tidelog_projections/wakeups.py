@@ -5,8 +5,6 @@ notifications. It then has a shared advisory lock, so a reader knows whether a m
 A lost notification or lock only makes a reader see the tables as they are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,12 +4,11 @@ The pages in `api/` have the texts and the order. A line such as `::: tidelog.Re
 object; `::: tidelog.NewJob without command` leaves members out, and `only` all others.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
@@ -18,7 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from pkgutil import resolve_name
 from textwrap import dedent
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import tidelog
@@ -133,7 +132,7 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
 
 
 def _signature(documented: Any, name: str) -> str:
-    signature = inspect.signature(documented)
+    signature = inspect.signature(documented, annotation_format=Format.STRING)
     parameters = [
         parameter.replace(
             annotation=_source(parameter.annotation), default=_source_if_opaque(parameter.default)
@@ -179,7 +178,7 @@ def _type_name(hint: Any) -> str:
     """A type as a reader writes it: without modules, and without how its JSON is read."""
     if get_origin(hint) is Annotated:
         return _type_name(get_args(hint)[0])
-    if get_origin(hint) in (Union, UnionType):
+    if get_origin(hint) is Union:
         return " | ".join(map(_type_name, get_args(hint)))
     if hint is NoneType:
         return "None"

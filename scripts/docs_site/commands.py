@@ -1,7 +1,5 @@
 """The reference of commands and options, from the command line's own definitions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

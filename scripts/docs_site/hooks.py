@@ -3,8 +3,6 @@
 Also ranks the pages for the site's search.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

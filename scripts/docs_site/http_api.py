@@ -1,7 +1,5 @@
 """The reference of the HTTP API, from its OpenAPI document and the constants of its limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The reference of all messages and their fields, from the JSON Schemas."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass

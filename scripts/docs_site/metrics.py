@@ -1,7 +1,5 @@
 """The reference of metrics, from their definitions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.metrics.definitions import DEFINITIONS

@@ -1,7 +1,5 @@
 """Writes the generated pages of the reference: `python -m scripts.docs_site.pages`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The reference of settings, from the class `Settings`."""
 
-from __future__ import annotations
-
 import re
 from inspect import cleandoc
 from textwrap import dedent

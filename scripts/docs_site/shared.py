@@ -1,7 +1,5 @@
 """Finds the fields or options that several sections of a page have in common."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A test checks that it shows exactly the steps that the rules allow.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """The reference of the Postgres tables, from the SQL files that create them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

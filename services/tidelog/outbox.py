@@ -4,8 +4,6 @@ If the transaction is rolled back, the job never existed. Works with the connect
 SQLAlchemy and Django.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress

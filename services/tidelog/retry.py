@@ -1,7 +1,5 @@
 """`Retry`: the retry policy that handlers, enqueues, schedules and observers take."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta

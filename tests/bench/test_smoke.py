@@ -1,7 +1,5 @@
 """The bench runs. Its results are not checked."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

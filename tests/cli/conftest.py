@@ -1,7 +1,5 @@
 """Installations for the tests of commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs `tidelog` for tests, in this process or as a child process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`init`, `doctor`, `rebuild` and `replay`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A cancel by a database role that lacks a grant is refused, and changes no job."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

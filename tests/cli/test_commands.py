@@ -1,7 +1,5 @@
 """What holds for every command: help, usage errors, missing services, and no password in any message."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`tidelog doctor` names the sessions of Postgres that are in Tidelog's way, and its advice ends them."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`tidelog why`, and `tidelog history` from Postgres and from the log."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """`enqueue`, `jobs`, `job`, `cancel`, `requeue` and `workers`."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import json

@@ -1,7 +1,5 @@
 """`tidelog keys`."""
 
-from __future__ import annotations
-
 import pytest
 from tests.cli.running import Installation
 

@@ -1,7 +1,5 @@
 """Loading MODULE:APP, and the messages if that fails."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

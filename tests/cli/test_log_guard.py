@@ -1,7 +1,5 @@
 """Failures stay visible, however and whenever the application configures logging."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Logs: control characters, JSON, and a quiet Kafka client."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """`tidelog observe`, `tidelog observers`, and observers in `tidelog up`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

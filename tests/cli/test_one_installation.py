@@ -1,7 +1,5 @@
 """Nothing that an installation has had is silently created anew, and strangers do not share its groups."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

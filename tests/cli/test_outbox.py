@@ -1,7 +1,5 @@
 """`tidelog outbox`, and the jobs of an application whose database is not Tidelog's."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

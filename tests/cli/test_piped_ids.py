@@ -1,7 +1,5 @@
 """Ids on standard input, as scripts, spreadsheets and psql write them."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

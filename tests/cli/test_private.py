@@ -1,7 +1,5 @@
 """Other accounts of the machine cannot read what Tidelog writes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import stat

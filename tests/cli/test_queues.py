@@ -1,7 +1,5 @@
 """`queues`, `pause`, `resume` and `limit`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.cli.running import Installation

@@ -1,7 +1,5 @@
 """The retention of the log: its command, its setting, and what `doctor` says about it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

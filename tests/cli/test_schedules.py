@@ -1,7 +1,5 @@
 """`schedules`, `schedule`, `trigger`, `unschedule`, and the schedules that applications declare."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """Scripts and web servers use the synchronous client in threads and forked processes, and end cleanly."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

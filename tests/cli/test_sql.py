@@ -1,7 +1,5 @@
 """`tidelog sql`."""
 
-from __future__ import annotations
-
 import tracemalloc
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """A log, an engine and a client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine without transactions that can lose replies, and a log that can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager

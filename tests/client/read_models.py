@@ -3,8 +3,6 @@
 The second run applies the harness's events to real tables before each read. So it keeps virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import closing

@@ -1,7 +1,5 @@
 """How an `App` finds its settings and its log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Each argument of a method reaches the command, and each error names the call that it is about."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import time

@@ -1,7 +1,5 @@
 """The cancel of a list starts none of its jobs, and leaves none behind in silence."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The thread behind the synchronous client: it opens one client, on first use, and again after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

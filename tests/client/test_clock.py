@@ -1,7 +1,5 @@
 """A client warns if replies prove that its clock disagrees with an engine's."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

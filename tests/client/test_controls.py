@@ -1,7 +1,5 @@
 """Cancelling and requeueing jobs, controlling queues, and schedules."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from datetime import timedelta
 from pathlib import Path
 from pkgutil import resolve_name
@@ -36,10 +37,12 @@ def public_parameters():
                 members = [(key, member) for key, member in members if key != "__init__"]
             functions = [member for key, member in members if key == "__init__" or not key.startswith("_")]
         for function in filter(inspect.isfunction, functions):
-            for parameter in inspect.signature(function).parameters.values():
+            inspect.signature(function)  # as frameworks call it: each name in an annotation must exist
+            for parameter in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
                 yield f"{name}.{function.__name__}", parameter.name, str(parameter.annotation)
     for options in (BulkOptions, JobOptions):
-        yield from ((options.__name__, key, str(hint)) for key, hint in options.__annotations__.items())
+        hints = get_annotations(options, format=Format.STRING)
+        yield from ((options.__name__, key, hint) for key, hint in hints.items())
 
 
 def test_every_public_parameter_for_seconds_takes_a_timedelta():

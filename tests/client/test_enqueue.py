@@ -1,7 +1,5 @@
 """Enqueueing one job: options, checks, duplicates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any

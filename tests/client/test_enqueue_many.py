@@ -1,7 +1,5 @@
 """Enqueueing many jobs, in chunks or in one transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

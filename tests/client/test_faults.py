@@ -1,7 +1,5 @@
 """Lost replies, a slow log, cancelled calls, a closed client."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reading replies."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Lists of jobs, and actions on all jobs of a list."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """A large `enqueue_many` stays only a little ahead of the engines, and needs none of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

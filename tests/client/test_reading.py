@@ -1,7 +1,5 @@
 """Reading jobs and schedules from Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """After an outage, the jobs of a list are revived or rescheduled together."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

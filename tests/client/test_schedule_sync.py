@@ -1,7 +1,5 @@
 """Workers put the declared schedules when they start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A repair by filter stops no undo, and brings back no older change of a debounce."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """A client wakes up after a suspension, during which Postgres has closed its connections unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

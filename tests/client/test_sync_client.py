@@ -1,13 +1,12 @@
 """The synchronous client: the methods of `Client`, in threads, in handlers and in a harness."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import socket
 import sys
 import threading
 import time
+from annotationlib import Format
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -165,7 +164,8 @@ def test_each_method_exists_without_await_and_keeps_its_parameters_and_docstring
         assert member.__doc__ == original.__doc__
         if not isinstance(original, property):
             assert not inspect.iscoroutinefunction(member)
-            assert inspect.signature(member).parameters == inspect.signature(original).parameters
+            written = inspect.signature(original, annotation_format=Format.STRING)
+            assert inspect.signature(member).parameters == written.parameters
             assert inspect.signature(member).return_annotation not in ("Batch", "JobList")
             assert "Async" not in inspect.signature(member).return_annotation
 

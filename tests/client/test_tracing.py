@@ -1,7 +1,5 @@
 """Spans from an enqueue to the attempts of a job, its follow-ups and its dependents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

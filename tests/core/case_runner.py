@@ -1,7 +1,5 @@
 """Runs conformance cases and checks their output (see `tests/cases/README.md`)."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The macros and patterns of conformance cases (see `tests/cases/README.md`)."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

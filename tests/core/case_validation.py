@@ -1,7 +1,5 @@
 """Refuses a conformance case with an entry that the runner would skip, or that could never fail."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs `tidelog replay` with every job cold that is not leased, after each decision."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ Both get the same commands: workers run the jobs, time passes, and an operator e
 or a bucket that one of them lacks then shows in its events or replies.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """The pauses, limits, rates and weights of single concurrency keys, as their events state them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tidelog_events.transitions import KeyEvent, KeyPaused, KeyResumed, KeySet

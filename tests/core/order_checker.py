@@ -1,7 +1,5 @@
 """Checks order keys and deadlines against the contract, from the records that the events lead to."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tests.fold import Folded

@@ -6,8 +6,6 @@ printed = script.do(1, claim("q", "w"))
 assert printed.steps == ["leased q/a"]
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

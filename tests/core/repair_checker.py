@@ -4,8 +4,6 @@ It gives each job the first and the last instant of its purge. The two are equal
 doubt: they do not say which of several failed parents has cancelled a job, or when a message arrived.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple

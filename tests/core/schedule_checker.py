@@ -1,7 +1,5 @@
 """Checks the events of schedules: which ticks there were, and that each created a job or was skipped."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

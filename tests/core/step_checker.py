@@ -1,7 +1,5 @@
 """Checks the steps, cursors, waits and calls in the events of a partition against the contract."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tests.fold import Folded

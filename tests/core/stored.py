@@ -1,7 +1,5 @@
 """A partition whose changes are written to a changelog, as an engine does, so that a test can restart it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import chain

@@ -1,7 +1,5 @@
 """What a partition keeps in memory and on the disk once its ended jobs are in an archive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

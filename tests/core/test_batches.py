@@ -1,7 +1,5 @@
 """Batches and follow-ups: what the cases do not have, above all retention and other partitions."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core.playing import Script, cancel, claim, dead, enqueue, report, requeue, revive, success
 

@@ -1,7 +1,5 @@
 """The conformance cases, and the code that runs them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The changelog: which entries are written, and how they are read."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from tests.core.futures import first_difference

@@ -1,7 +1,5 @@
 """Claims: grants, parked claims, and replies that are split (docs/how-to/queues.md)."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from tests.core.playing import (

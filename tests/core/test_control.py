@@ -1,7 +1,5 @@
 """Repeated commands of operators (docs/protocol/events.md)."""
 
-from __future__ import annotations
-
 from tests.core.playing import Script, cancel, claim, enqueue, limit, pause, report, resume
 from tests.core.stored import StoredPartition
 

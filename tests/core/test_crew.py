@@ -1,7 +1,5 @@
 """Which jobs a worker leaves to the others: those without a handler here, and those that it only fails."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import count

@@ -1,7 +1,5 @@
 """Deadlines on an engine, which fires only so many timers at once."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core import playing
 from tests.core.stored import events_of

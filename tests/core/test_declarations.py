@@ -1,7 +1,5 @@
 """Which schedules end when workers declare theirs, and above all which stay."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core import playing
 from tests.core.stored import StoredPartition

@@ -1,7 +1,5 @@
 """Declared limits through deploys, restarts and takeovers. The conformance cases have the single rules."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Parents in the same partition (docs/how-to/dependencies.md)."""
 
-from __future__ import annotations
-
 from tests.core.playing import Script, cancel, claim, dead, enqueue, report, requeue, revive, success
 
 DAY = 24 * 3_600

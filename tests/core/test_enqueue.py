@@ -1,7 +1,5 @@
 """Enqueue: repeats, the order of the checks, and the state of a new job (docs/how-to/dependencies.md)."""
 
-from __future__ import annotations
-
 from tests.core.playing import Script, cancel, claim, enqueue, lease, report, success, time_of, unroutable
 
 from tidelog_events.wire import WireObject

@@ -1,7 +1,5 @@
 """What the cases cannot show about extra jobs: held decisions, and takeovers (docs/how-to/workers.md)."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core.playing import claim, enqueue, limit, pause, report, resume, success
 from tests.core.stored import StoredPartition, events_of

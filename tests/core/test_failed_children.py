@@ -1,7 +1,5 @@
 """A job that undoes gives up its failed child, with messages in the orders that matter."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.core import playing

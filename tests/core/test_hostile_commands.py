@@ -1,7 +1,5 @@
 """Any command is decided or rejected, and everything that follows from it fits into the log."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases: the fence, renewals and expiry (docs/how-to/workers.md)."""
 
-from __future__ import annotations
-
 from tests.core.playing import (
     Script,
     claim,

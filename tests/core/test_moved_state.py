@@ -1,7 +1,5 @@
 """The entries of a partition in another log, after a move or a restore."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from tests.core import playing
 from tests.core.test_remote_parents import CHILD, OTHER_PARENT, PARENT, PARTITIONS, Partitions

@@ -1,7 +1,5 @@
 """The outcomes of a report (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core.playing import (
     Script,

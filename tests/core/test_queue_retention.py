@@ -1,7 +1,5 @@
 """The retention of single queues, with ended jobs on the disk, takeovers, and the engine of 0.11.0."""
 
-from __future__ import annotations
-
 from random import Random
 
 import orjson

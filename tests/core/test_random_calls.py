@@ -1,7 +1,5 @@
 """Random calls in one partition, with restarts and the archive. Signals and steps take their names too."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ events have. In the third, ended jobs are in a store. Their outputs must be equa
 events. `TIDELOG_RANDOM=slow` tries much more.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

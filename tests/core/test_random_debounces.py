@@ -1,7 +1,5 @@
 """Debounces under random changes, failures, crashes and takeovers, compared with a model of the contract."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each partition handles its commands at any time. Messages between two partitions
 else does. Any partition may restart. `TIDELOG_RANDOM=slow` tries much more.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Parents in other partitions, with messages in the orders that matter (docs/architecture.md)."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from tests.core import playing

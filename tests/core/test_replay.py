@@ -1,7 +1,5 @@
 """`tidelog replay`: its input, its output and the order of timers (docs/how-to/testing.md)."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules: definitions, ticks and triggers (docs/how-to/schedules.md)."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

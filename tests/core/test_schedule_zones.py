@@ -1,7 +1,5 @@
 """Schedules after an upgrade of the time zone data (docs/how-to/schedules.md)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Neither the memory of a partition nor one of its decisions grows with the payloads of its jobs."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from contextlib import closing

@@ -1,7 +1,5 @@
 """What the conformance cases cannot see of steps: what they write, and takeovers."""
 
-from __future__ import annotations
-
 from tests.core import playing
 from tests.core.stored import StoredPartition, events_of
 

@@ -1,7 +1,5 @@
 """`Timers`, compared with a dictionary."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """What keys cost in a queue with fair turns and a rate for each key."""
 
-from __future__ import annotations
-
 import gc
 import sys
 

@@ -1,7 +1,5 @@
 """The demonstration: as a whole, interrupted, killed, and with wrong results."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -5,8 +5,6 @@ the processes have the image's user: it may read all files, since Python may be 
 write only to its volumes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Containers have the host's network, no capabilities, a read-only root and an empty /tmp.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 `make upgrade` runs this file. The tests leave it out, because it installs releases from the git history.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

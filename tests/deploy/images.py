@@ -1,7 +1,5 @@
 """`make image`: builds both Dockerfiles, and runs the images. It takes minutes, so CI leaves it out."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The Faust application of `deploy/example`, with events that the test writes and a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

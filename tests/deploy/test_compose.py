@@ -1,7 +1,5 @@
 """The files of Docker Compose and the image, checked and run without a Docker engine."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The Kustomize base, checked and run without a cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Overlays on the Kustomize base, as the manual shows them."""
 
-from __future__ import annotations
-
 import os
 import re
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """`docker compose up` on the volume `postgres` of an earlier release, which has the log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

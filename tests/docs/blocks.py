@@ -1,7 +1,5 @@
 """The code blocks of a documentation page, visible and hidden, in order."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

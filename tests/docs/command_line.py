@@ -1,7 +1,5 @@
 """Parses the commands that pages show, without running them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping

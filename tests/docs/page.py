@@ -1,7 +1,5 @@
 """Runs the code blocks of one documentation page, in order, as a reader would."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import io

@@ -1,7 +1,5 @@
 """Advice that the guides give in prose, without a code block, works as they say."""
 
-from __future__ import annotations
-
 import sys
 from datetime import date, timedelta
 from pathlib import Path

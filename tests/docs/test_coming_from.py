@@ -1,7 +1,5 @@
 """What docs/coming-from.md offers for the locks and unique tasks of other queues behaves as it says."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

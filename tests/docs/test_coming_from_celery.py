@@ -1,7 +1,5 @@
 """The translations of docs/coming-from.md do what the Celery programs did."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The recipes for limits at each deploy and for a password that expires, on real installations."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

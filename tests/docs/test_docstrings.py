@@ -1,7 +1,5 @@
 """The most used public names have an example in their docstring, and its assertions hold."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

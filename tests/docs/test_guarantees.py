@@ -1,7 +1,5 @@
 """Each guarantee leads to its rule and to its test."""
 
-from __future__ import annotations
-
 import ast
 import re
 

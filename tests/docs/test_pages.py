@@ -1,7 +1,5 @@
 """Every code block in the documentation does what its page says."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The configuration of docs/production.md runs a job, and its table of retentions agrees with the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

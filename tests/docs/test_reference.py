@@ -1,7 +1,5 @@
 """The reference is up to date and complete."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

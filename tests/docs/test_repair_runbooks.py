@@ -1,7 +1,5 @@
 """The listings of the runbooks for repairs, run in their order on the trouble that they describe."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The recipe for splitting a queue serves all parts under a backlog, with two engines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The rights in docs/security.md allow what the page says, and the page has a row for each of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Links work in the repository and on the site, which finds the guides and loads nothing from other hosts."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

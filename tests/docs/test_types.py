@@ -1,7 +1,5 @@
 """The programs of the manual have no type error that is Tidelog's, in mypy or in pyright."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

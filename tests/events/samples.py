@@ -1,7 +1,5 @@
 """The golden files, parsed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, Final

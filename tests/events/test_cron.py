@@ -1,7 +1,5 @@
 """Cron expressions and time zones (docs/how-to/schedules.md). See also `tests/cases/12-schedules.json`."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib.resources import files

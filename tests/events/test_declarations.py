@@ -1,7 +1,5 @@
 """Loops over all job fields, commands and events, so that a place that a new one misses is a failing test."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -3,8 +3,6 @@
 The engine and the tables follow `JobRecord`. These three keep their own picture of a job or a queue.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Names, ids and partitions (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import UTC, datetime
 

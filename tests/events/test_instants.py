@@ -1,7 +1,5 @@
 """Times, durations and retry delays (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 
 import pytest

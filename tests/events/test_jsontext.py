@@ -1,7 +1,5 @@
 """JSON (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from contextlib import nullcontext

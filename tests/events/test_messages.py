@@ -1,7 +1,5 @@
 """Messages as JSON, and their compatibility with earlier and later releases (docs/protocol/events.md)."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

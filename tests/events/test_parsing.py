@@ -1,7 +1,5 @@
 """Validation of commands (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

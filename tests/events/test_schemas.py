@@ -1,7 +1,5 @@
 """The JSON Schemas in `docs/schemas`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

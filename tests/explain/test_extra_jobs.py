@@ -1,7 +1,5 @@
 """The time for which an extra job waits in its worker is waiting, and not running."""
 
-from __future__ import annotations
-
 import pytest
 from tests.projections.story import START, Story
 

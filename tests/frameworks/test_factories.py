@@ -1,7 +1,5 @@
 """An application factory runs more than once in a process, as it does in tests."""
 
-from __future__ import annotations
-
 from inspect import signature
 
 import pytest

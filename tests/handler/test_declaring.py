@@ -1,7 +1,5 @@
 """Declaring schedules on an `App`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from inspect import signature
 from typing import Any

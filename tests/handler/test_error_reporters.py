@@ -1,7 +1,5 @@
 """What the real SDK of Sentry sends, and what any other error reporter finds in a log record."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """Failed attempts: the exceptions that control retries, and the text that is stored of any exception."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`every`, `daily`, `weekly` and `monthly`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidelog import daily, every, monthly, weekly

@@ -1,7 +1,5 @@
 """A command warns if Postgres is behind the log, and only then."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """A broker loses the end of its files, as in a power failure. Each case has its own installation."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

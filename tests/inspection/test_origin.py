@@ -1,8 +1,6 @@
 """Recognising a log by a record that was read from it."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 from tests.log.conformance.cluster import SECONDS, Cluster, append, own_id, read_to_end, record
 from tests.log.conformance.conftest import cluster, log  # noqa: F401  every log, not only Kafka
 

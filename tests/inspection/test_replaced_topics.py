@@ -1,7 +1,5 @@
 """Operators delete topics, create them again, and add partitions. No offset is used on another topic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

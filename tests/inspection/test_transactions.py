@@ -1,7 +1,5 @@
 """A stream processor writes in a transaction that stays open. Nothing behind it can be read."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

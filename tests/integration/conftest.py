@@ -1,7 +1,5 @@
 """One installation for all tests of this folder. Each test uses its own jobs, client ids and groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The tools that come with Kafka."""
 
-from __future__ import annotations
-
 from tests.providers.kafka_jars import jars, java
 
 PRODUCER = "org.apache.kafka.tools.ConsoleProducer"

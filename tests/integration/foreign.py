@@ -3,8 +3,6 @@
 Nothing of Tidelog is imported here. So what works here works in any language.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

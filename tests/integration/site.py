@@ -1,7 +1,5 @@
 """An installation on Kafka and Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`tidelog asyncapi`: the document is valid, and true of a running installation."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Other Kafka consumers can read the transitions: each event once, in order, without a gap."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from uuid import uuid4
 

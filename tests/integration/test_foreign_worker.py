@@ -1,7 +1,5 @@
 """A worker that is not Tidelog's own can run jobs, and its leases are fenced in the same way."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """What operators see of an installation on Kafka."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """A slow network makes Tidelog slow, not stuck. A distant log costs short commands few round trips."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

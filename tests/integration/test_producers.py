@@ -1,7 +1,5 @@
 """Other Kafka producers can enqueue jobs, whatever their partitioner and compression."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Other programs can read the tables of docs/postgres.md with SQL."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import uuid4
 

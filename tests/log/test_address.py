@@ -1,7 +1,5 @@
 """Opening a log by its address."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

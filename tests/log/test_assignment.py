@@ -1,7 +1,5 @@
 """Assigning partitions to members: evenly, with few moves."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """What the leader of a Kafka consumer group does with the partitions of members that are missing."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

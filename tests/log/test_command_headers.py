@@ -1,7 +1,5 @@
 """The fields that the last release's engine lacks travel in a header, and arrive unchanged."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from tests.core.playing import claim, lease, report, success

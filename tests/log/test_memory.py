@@ -1,7 +1,5 @@
 """The log in memory, used by several event loops in threads."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

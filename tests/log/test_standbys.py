@@ -1,7 +1,5 @@
 """Assigning partitions to members that keep copies: a group of model members follows its duties."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import ceil
 from random import Random

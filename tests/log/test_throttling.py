@@ -1,7 +1,5 @@
 """The pauses that a quota demands extend the timeouts for a while."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from tidelog.log import traffic

@@ -1,7 +1,5 @@
 """When the rules of `deploy/alerts.yml` fire, according to promtool."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

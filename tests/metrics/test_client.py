@@ -1,7 +1,5 @@
 """What a client counts in an application that serves metrics."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import REGISTRY, Counter
 

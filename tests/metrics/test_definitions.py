@@ -1,7 +1,5 @@
 """Dashboard, alerts and autoscaler in `deploy` use metrics and labels that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import chain

@@ -1,7 +1,5 @@
 """What engines report about their queues."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

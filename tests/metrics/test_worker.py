@@ -1,7 +1,5 @@
 """What a worker reports about its jobs."""
 
-from __future__ import annotations
-
 from prometheus_client import REGISTRY
 from tests.metrics.test_engine import value
 from tests.roles.worker.grants import granted

@@ -1,7 +1,5 @@
 """A running monitor, and monitors without services."""
 
-from __future__ import annotations
-
 import re
 import signal
 import socket

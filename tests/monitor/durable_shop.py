@@ -1,7 +1,5 @@
 """Strict handlers for the tests and the pictures of a job's page. A file `down-NAME` takes a service down."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Who may enter: hosts, tokens, sessions, proxies and other web sites. No service runs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

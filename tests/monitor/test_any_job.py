@@ -1,7 +1,5 @@
 """The pages show every job that there can be, and stay small."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

@@ -1,7 +1,5 @@
 """The HTTP API: commands with their results, guards and repeats, and what it shows to whom."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The MCP tools, in this process and over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

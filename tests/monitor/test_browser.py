@@ -1,7 +1,5 @@
 """The dashboard in Chromium, with the data of `tidelog demo --incident`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """A bulk action over several partitions and two monitors, while the engine and the projector fail."""
 
-from __future__ import annotations
-
 import re
 import signal
 from contextlib import ExitStack

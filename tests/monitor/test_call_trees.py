@@ -1,7 +1,5 @@
 """Jobs that call jobs in a real installation, as the command line, the dashboard and the API show them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

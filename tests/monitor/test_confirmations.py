@@ -1,7 +1,5 @@
 """In Chromium, an action is the one that the user saw, on the version that the user saw."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What `tidelog queues` and the page of a queue show of declared limits and their overrides."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

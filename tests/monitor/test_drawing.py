@@ -1,7 +1,5 @@
 """The geometry of charts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from tidelog.monitor.rendering.drawing import Outcomes, activity_chart, attempts

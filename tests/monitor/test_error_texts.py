@@ -1,7 +1,5 @@
 """What each user sees of errors that were stored with their secrets, as earlier releases did."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """In Chromium, searches take what people paste, and pages open where the user needs them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Generated requests to every operation of the API, valid and invalid, with the checks of schemathesis."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Where the jobs of a workflow, their labels and the lines between them are drawn."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import combinations

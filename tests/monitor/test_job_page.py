@@ -1,7 +1,5 @@
 """The page of a durable job in Chromium, with real workers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

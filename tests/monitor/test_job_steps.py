@@ -1,7 +1,5 @@
 """A job with steps in a real installation, as the dashboard, the API and the command line show it."""
 
-from __future__ import annotations
-
 from tests.monitor.conftest import Site
 from tests.monitor.test_pages import submit
 from tests.providers.waiting import wait_until

@@ -1,7 +1,5 @@
 """Scopes that are limited to job types, on every way to create or start a job."""
 
-from __future__ import annotations
-
 import pytest
 from tests.monitor.conftest import Site
 

@@ -1,7 +1,5 @@
 """The controls of single concurrency keys, through the HTTP API and in Chromium."""
 
-from __future__ import annotations
-
 import json
 
 from playwright.sync_api import Page, expect

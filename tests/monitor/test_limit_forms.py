@@ -1,7 +1,5 @@
 """The forms for the limits of a queue, in Chromium, with values typed key by key."""
 
-from __future__ import annotations
-
 import json
 
 from playwright.sync_api import Locator, Page, expect

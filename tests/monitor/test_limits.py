@@ -1,7 +1,5 @@
 """Oversized and odd requests to every route of a monitor, whose memory and CPU time are capped."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

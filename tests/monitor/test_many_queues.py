@@ -1,7 +1,5 @@
 """With 10,000 queues, pages and `doctor` summarise, and no statement exceeds its budget of buffers."""
 
-from __future__ import annotations
-
 import gzip
 import re
 

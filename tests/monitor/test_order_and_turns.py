@@ -1,7 +1,5 @@
 """Order keys, settings for keys and paused schedules, in the API and on the pages."""
 
-from __future__ import annotations
-
 
 def read_after(api, done, path):
     assert done.is_success, done.text

@@ -1,7 +1,5 @@
 """The pages of a running monitor."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

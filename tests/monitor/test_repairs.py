@@ -1,7 +1,5 @@
 """Each front spares undos and older changes of a debounce, and counts them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Hostile texts and requests: nothing of them becomes markup, an error, or an answer to somebody else."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The sign-in link has all scopes, so it goes to a terminal and into no log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """In Chromium, each way into the dashboard leads to the page that the user wanted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Streams of events: they share the log's readers, are limited in number, and end with their access."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Timelines are expensive, so requests share them, and an open page asks for few."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """What pages say about workers, cut lists, recent failures, the first job, and a Postgres that is frozen."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager

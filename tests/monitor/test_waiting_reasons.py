@@ -1,7 +1,5 @@
 """`why`, `doctor` and the dashboard give the same reason for a job that waits."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -10,8 +10,6 @@ For example, run `make mutants ARGS="--subjects strict large-values --seed 1 --c
 same seed draws another sample once the code has changed.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import importlib

@@ -5,8 +5,6 @@ A test that starts a program or uses an address is stopped before it does, so no
 The only exception is the socket of the Postgres that all forks share.
 """
 
-from __future__ import annotations
-
 import _posixsubprocess
 import os
 import signal

@@ -3,8 +3,6 @@
 The tests are collected once. Each mutant gets a fork, in which the code of one function is exchanged.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 from collections import Counter

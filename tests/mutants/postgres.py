@@ -1,7 +1,5 @@
 """One embedded Postgres for all forks. It is deleted at the end, with the databases of stopped tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Draws mutants: small changes inside functions, made by the operators of mutmut."""
 
-from __future__ import annotations
-
 import difflib
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The parts of the product that can be mutated, and the tests that each one gets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

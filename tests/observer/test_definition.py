@@ -1,7 +1,5 @@
 """`App.observer`: invalid declarations are rejected at import, and the options choose events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

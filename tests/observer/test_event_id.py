@@ -1,7 +1,5 @@
 """A restore uses the sequences of events again, but not their ids."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.events.samples import LIFE

@@ -1,7 +1,5 @@
 """The typed topic for Faust agents."""
 
-from __future__ import annotations
-
 import pytest
 from tests.events.samples import LIFE
 

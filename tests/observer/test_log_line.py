@@ -1,7 +1,5 @@
 """One line for each transition, whatever its texts contain."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """A database with an outbox, and the log that its jobs are forwarded to."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Runs a relay that is killed when it appends: `before` the log has the jobs, or `after`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Jobs are enqueued in the transactions of each driver."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

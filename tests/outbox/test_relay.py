@@ -1,7 +1,5 @@
 """Jobs that are enqueued in another database than the log."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

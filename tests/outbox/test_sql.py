@@ -1,7 +1,5 @@
 """The function `tidelog.enqueue`, as applications in any language call it."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 

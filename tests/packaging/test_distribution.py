@@ -1,7 +1,5 @@
 """What users install: three packages with their types, SQL and schemas, and nothing else."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 import zipfile

@@ -1,7 +1,5 @@
 """Clients, workers and the harness need none of the extras."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the development tools that are installed beside this Python."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

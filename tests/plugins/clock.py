@@ -1,7 +1,5 @@
 """The monotonic clock of tests without a server, whose short timeouts a busy machine would exceed."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

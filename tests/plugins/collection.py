@@ -1,7 +1,5 @@
 """Treats folders as packages, and makes the collection cheaper, which each process of xdist repeats."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

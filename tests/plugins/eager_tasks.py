@@ -1,7 +1,5 @@
 """`--eager-tasks` runs the async tests on event loops whose tasks start before `create_task` returns."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Long tests and those with the marker `new_interpreters` get no forks. Neither do
 variable that is not one of ours, because Python or a library may read that variable at the start.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Keeps a test independent of the developer's environment, and of the tests that ran before it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

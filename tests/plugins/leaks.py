@@ -8,8 +8,6 @@ It misses a process that has neither its parent nor its inherited environment, a
 that was still in use when its test ended. A process of the fork server shows only by its socket.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import stat

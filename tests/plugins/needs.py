@@ -5,8 +5,6 @@ A test with a fixture of `tests.plugins.services`, directly or through others, g
 If the machine lacks what a test needs, the test is skipped and counted at the end. In CI it fails.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

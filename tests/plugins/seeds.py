@@ -4,8 +4,6 @@ This applies to the parameters `seed` and `first_seed`, to Hypothesis, and to ge
 Other tests that loop over seeds ask for the fixture `seed_step`.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 

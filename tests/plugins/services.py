@@ -1,7 +1,5 @@
 """The fixtures for servers and other programs. `tests.plugins.needs` sorts the tests by them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Addresses as people have them. The log and the tables read them alike, and never print a password."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """What users attach to the tables stays through a rebuild and an upgrade, or these name it and refuse."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Lost connections and a full pool."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The embedded server: processes share it, and the last one stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

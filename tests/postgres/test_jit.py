@@ -1,7 +1,5 @@
 """A packaged Postgres compiles none of our statements, even if it finds them all expensive."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

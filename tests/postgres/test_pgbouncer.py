@@ -1,7 +1,5 @@
 """Behind a pooler in transaction mode, each transaction may run on another connection of the server."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """A frozen process of Tidelog holds up nobody for long. Slow ones, and the application, are left alone."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The time limits of a database role are meant for requests. They end no rebuild, move or restore."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

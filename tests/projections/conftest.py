@@ -1,7 +1,5 @@
 """A projection of each test's own, and its tables."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

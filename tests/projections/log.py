@@ -1,7 +1,5 @@
 """A log in memory with the topics of an installation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

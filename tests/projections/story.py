@@ -1,7 +1,5 @@
 """Events as an engine writes them: the core decides the commands of a test, on virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence as SequenceOf
 

@@ -1,7 +1,5 @@
 """The tables as seen with plain SQL."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

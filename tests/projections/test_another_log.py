@@ -3,8 +3,6 @@
 A projector first checks that the log has the last record that was read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

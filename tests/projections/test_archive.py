@@ -1,7 +1,5 @@
 """The archive of purged jobs (docs/postgres.md). `test_random_stories` proves it complete."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 import pytest

@@ -1,7 +1,5 @@
 """No query costs more because there are more jobs. `make queries` measures the same at 1,000,000 jobs."""
 
-from __future__ import annotations
-
 from bench.monitor import QUERIES, explain, fill, most_buffers
 
 from tidelog_projections.projection import Projection

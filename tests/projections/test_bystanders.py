@@ -3,8 +3,6 @@
 A later job with the same id is a bystander too.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

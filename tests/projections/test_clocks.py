@@ -1,7 +1,5 @@
 """No row is deleted or merged because a single clock is ahead."""
 
-from __future__ import annotations
-
 import time
 
 from tests.projections.story import START, Story, batch_of

@@ -1,7 +1,5 @@
 """A projector collects events for a moment. Readers who wait end that moment."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import urlsplit
 

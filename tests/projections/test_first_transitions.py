@@ -1,7 +1,5 @@
 """The steps of a first attempt are in the job's row. `job_transitions` reads as it did in 0.2.0."""
 
-from __future__ import annotations
-
 from dataclasses import astuple, replace
 from uuid import uuid4
 

@@ -4,8 +4,6 @@ Each workload first runs one job, so that its statements are planned with the gi
 fills the tables, as a burst does before autovacuum comes. Only the jobs after that are counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache

@@ -1,7 +1,5 @@
 """Lists of jobs: order, filters, limits, cursors and counts."""
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode
 from dataclasses import replace

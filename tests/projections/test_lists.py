@@ -1,7 +1,5 @@
 """Lists of everything but jobs: failures, queues, what runs next, schedules, audit, statistics, search."""
 
-from __future__ import annotations
-
 import pytest
 from tests.projections.story import DAY, HOUR, JOB, START, Story, batch_of
 from tests.projections.tables import Tables

@@ -1,7 +1,5 @@
 """A rebuild saves the changes that the log lacks, and no others. Their commands can be repeated."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import pytest

@@ -1,7 +1,5 @@
 """Records that were written already are dropped, and missing events are detected."""
 
-from __future__ import annotations
-
 import pytest
 from tests.projections.story import PARTITION, Story, batch_of
 from tests.projections.tables import Tables

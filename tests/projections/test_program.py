@@ -1,7 +1,5 @@
 """The operations of real handlers, as the tables know them. Virtual time makes every duration exact."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import groupby
 

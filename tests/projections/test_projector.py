@@ -1,7 +1,5 @@
 """Which records the projector applies, rejects and stops at, and how it continues."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The rows depend only on the events, not on how they are split, repeated or rebuilt."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import astuple

@@ -1,7 +1,5 @@
 """What a rebuild keeps. `test_random_stories` proves that its rows are right."""
 
-from __future__ import annotations
-
 import tracemalloc
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """A rebuild saves the unfinished jobs that it deletes, and only the lost ones are enqueued again."""
 
-from __future__ import annotations
-
 import pytest
 from tests.at_work import at_work
 from tests.projections.log import BOUND, TOPICS, ExpiringStore, log_of, write

@@ -1,7 +1,5 @@
 """Schedules and their skipped ticks in Postgres (docs/postgres.md)."""
 
-from __future__ import annotations
-
 from tests.projections.log import TOPICS, ExpiringStore, log_of, write
 from tests.projections.story import DAY, HOUR, START, Story, at_start, batch_of
 from tests.projections.tables import Tables

@@ -1,7 +1,5 @@
 """Creating and upgrading the schema, and reading it with few rights."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib import resources
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Statistics of queues and workers, counted from events (docs/postgres.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """An older change of a debounce stays recognizable after the newer jobs were purged."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """What the tables contain (docs/postgres.md)."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Extreme values are stored and read unchanged, and a value that Postgres cannot store is an error."""
 
-from __future__ import annotations
-
 import pytest
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables

@@ -1,7 +1,5 @@
 """Waiting for a position, and for the end of a job."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

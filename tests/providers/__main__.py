@@ -1,7 +1,5 @@
 """`make programs`: installs the missing programs of the tests, or only those that the arguments name."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """AsyncAPI's own parser and JSON Schema, from npm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.providers.packages import CACHE, alone, run

@@ -1,7 +1,5 @@
 """Certificates for 127.0.0.1."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

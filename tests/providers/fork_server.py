@@ -7,8 +7,6 @@ environment and output, receives signals, and ends as any Python program does. T
 This file is also the server's program, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -3,8 +3,6 @@
 The namespaces have no names and no way out. The kernel removes each when its last process has ended.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

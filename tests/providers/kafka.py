@@ -1,7 +1,5 @@
 """Kafka for the tests: the broker in `TIDELOG_TEST_KAFKA`, else Java (`kafka_jars`), else a container."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A broker with Kafka's authorizer, and users who have no ACLs yet."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -5,8 +5,6 @@
 runs one until it is interrupted, and prints its address.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Three Kafka brokers on loopback. They notice a failure as slowly as those of a real cluster do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Kafka without Docker: finds Java, and downloads the jars of the broker into the checkout."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Sets quotas on a broker. No Python client of the tests has this request."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

@@ -1,7 +1,5 @@
 """A listener of a test broker with TLS and SASL."""
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import urlsafe_b64encode

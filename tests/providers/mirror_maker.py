@@ -1,7 +1,5 @@
 """Kafka's MirrorMaker 2, as a process of this machine."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """nginx as a reverse proxy with its default settings, from Debian's package."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs installers, among them apt (as root on Debian)."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

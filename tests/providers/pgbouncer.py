@@ -1,7 +1,5 @@
 """PgBouncer in transaction mode, from Debian's package."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

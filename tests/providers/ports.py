@@ -1,7 +1,5 @@
 """Ports for servers that must know their port before they start."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

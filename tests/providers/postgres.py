@@ -1,7 +1,5 @@
 """PostgreSQL for the tests: the embedded server, unless a variable names another one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

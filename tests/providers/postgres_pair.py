@@ -1,7 +1,5 @@
 """A Postgres primary and its standby on loopback, and one address that can be switched between them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

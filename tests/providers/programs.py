@@ -1,7 +1,5 @@
 """Finds the programs that some tests need. Only `make programs` installs them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A TCP proxy for Postgres or a single Kafka broker. It can be far away, be slow, or lose a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -3,8 +3,6 @@
 Both repeat a function until its result is true, and return that result. Neither suits virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -6,8 +6,6 @@ because what a release has promised never changes. The installation on Kafka nee
 Only the newest release keeps its surface, and the list of removals from that surface begins empty.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ The installation is stored as the broker's own files. A copy of the records woul
 topic ids, and Tidelog refuses to continue on such a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

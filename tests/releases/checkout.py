@@ -1,7 +1,5 @@
 """Installs a release from the git history, in a virtualenv of its own under `.cache/releases`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The pages come from the git history, and the tests that run today's pages run them. Options go to pytest.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

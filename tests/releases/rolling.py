@@ -4,8 +4,6 @@ It does so with single roles and with `tidelog up`, as docs/runbooks/upgrading.m
 Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """What was recorded of each release, and how a test restores its installation."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -3,8 +3,6 @@
 As a program, this file runs with the code of the release, and writes those jobs to a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

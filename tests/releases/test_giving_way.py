@@ -1,7 +1,5 @@
 """An upgrade while other sessions use the tables."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

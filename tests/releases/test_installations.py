@@ -1,7 +1,5 @@
 """An installation that a release has stored opens whole, and each of its waiting jobs runs exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """An upgrade builds new indexes beside running jobs. An open snapshot holds a build in its last phase."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from urllib.parse import urlsplit

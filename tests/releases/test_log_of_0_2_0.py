@@ -1,7 +1,5 @@
 """Release 0.2.0 knew no blocks, and its log got none until it was finalized. An upgrade now finalizes it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.log.conformance.cluster import append, fold, read_to_end, record
 from tests.projections.tables import Tables

@@ -1,7 +1,5 @@
 """What every migration must do, so that an upgrade stops nothing and can be taken back."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Release 0.11.0 has left jobs half done whose steps used a `JobContext`. Ported handlers continue them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Database roles that were set up for a release work after an upgrade and a rebuild, and see no more."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from urllib.parse import urlsplit

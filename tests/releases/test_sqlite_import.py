@@ -1,7 +1,5 @@
 """The log that release 0.1.0 kept in SQLite is imported once, whole, and only where it belongs."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

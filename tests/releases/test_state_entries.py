@@ -1,7 +1,5 @@
 """Every field of the entries that a release has written to `tidelog.state` is read, with its value."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the last release has offered to programs is still there, and so are the migrations of all releases."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

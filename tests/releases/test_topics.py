@@ -1,7 +1,5 @@
 """A source, a sink and a dead-letter topic continue where a release has stopped them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

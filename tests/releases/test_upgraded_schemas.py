@@ -1,7 +1,5 @@
 """An upgrade leaves the same schemas as a new installation, and replaces only what it must."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Commands start the roles, so their tests use the same installations."""
 
-from __future__ import annotations
-
 import pytest
 from tests.cli.conftest import embedded, initialised, installation, running
 

@@ -1,7 +1,5 @@
 """`--hard-timeout` ends no worker whose handler only waits for an absent engine."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The recommended installation leaves most of a default Postgres's 100 connections to its application."""
 
-from __future__ import annotations
-
 import pytest
 from bench.recommended import measure
 

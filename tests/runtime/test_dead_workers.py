@@ -1,7 +1,5 @@
 """A dead worker gets no job, and its host does not wait for its timeouts, on both logs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

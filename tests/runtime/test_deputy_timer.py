@@ -1,7 +1,5 @@
 """From when and until when a host needs a deputy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidelog.runtime.deputy_timer import DeputyTimer

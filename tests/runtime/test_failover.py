@@ -1,7 +1,5 @@
 """Separate workers and clients after a failover of the log in Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 

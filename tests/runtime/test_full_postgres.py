@@ -1,7 +1,5 @@
 """A start waits while Postgres has no free connection, as in a rolling deploy."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing, suppress
 
 import psycopg

@@ -1,7 +1,5 @@
 """`running` runs Tidelog inside an application, and leaves the process to that application."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Several blocks of `running` share their roles, fail separately, and can be watched."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

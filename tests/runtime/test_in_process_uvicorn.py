@@ -1,7 +1,5 @@
 """`running` and a mounted dashboard under a real uvicorn."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A repair after the retention time of successes, and after a takeover, on both logs."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import closing
 from uuid import uuid4

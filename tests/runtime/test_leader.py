@@ -1,7 +1,5 @@
 """Which blocks of `running` share a leader, and when a leader gives way."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

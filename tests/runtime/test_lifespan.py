@@ -1,7 +1,5 @@
 """`App(lifespan=...)`: entered before the first job, left after the last one, in each worker process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

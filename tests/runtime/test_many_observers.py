@@ -1,7 +1,5 @@
 """The observers of a process share few connections, and still cannot hold each other up."""
 
-from __future__ import annotations
-
 import signal
 
 import psycopg

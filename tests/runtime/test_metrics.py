@@ -1,7 +1,5 @@
 """`--metrics`: what Prometheus reads from a process."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections import Counter
 

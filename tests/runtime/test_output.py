@@ -1,7 +1,5 @@
 """Output that a role cannot write fails no job, while other commands still fail with it."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """`/healthz` and `/readyz` at the address of `--metrics`."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """A stopping worker kills the programs of the handlers that it gives up, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

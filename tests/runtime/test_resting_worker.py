@@ -1,7 +1,5 @@
 """A worker that lacks a secret, beside a healthy one, as its operator sees it."""
 
-from __future__ import annotations
-
 from tests.cli.running import Installation
 from tests.providers.waiting import wait_until
 

@@ -1,7 +1,5 @@
 """Roles as processes: signals, hanging and blocking handlers, restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """With `require_log=False`, a web server starts while the log is away, but not with a wrong address."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress

@@ -1,7 +1,5 @@
 """Roles can be started in any order: they wait for missing services."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from uuid import uuid4
 

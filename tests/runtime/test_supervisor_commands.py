@@ -1,7 +1,5 @@
 """A supervisor sends a worker's commands without headers, so they must lack the fields that are new."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from unittest.mock import Mock

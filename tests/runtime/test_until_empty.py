@@ -1,7 +1,5 @@
 """`--until-empty` ends a worker when nothing is left to do now."""
 
-from __future__ import annotations
-
 import signal
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """When `tidelog up` says that it is up."""
 
-from __future__ import annotations
-
 import pytest
 from tests.cli.running import SHOP, Installation
 

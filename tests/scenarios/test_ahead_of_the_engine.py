@@ -1,7 +1,5 @@
 """Steps that go ahead and extra jobs, with the default settings on real logs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """Handlers that kill their worker process do not stop other jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

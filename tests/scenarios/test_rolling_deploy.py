@@ -1,7 +1,5 @@
 """Old and new releases of an application, and another application, share a queue during a deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Iterable

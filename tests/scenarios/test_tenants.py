@@ -1,7 +1,5 @@
 """A day with 1,000 tenants on Kafka: a noisy one, a paying one, a suspended one, and a takeover."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Reading settings from the environment and from `tidelog.toml`, and the messages about invalid ones."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

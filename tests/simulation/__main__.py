@@ -1,7 +1,5 @@
 """`make simulate`: runs new seeds on all cores. Exits with 1 if an invariant is broken."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

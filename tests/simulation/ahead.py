@@ -1,7 +1,5 @@
 """The invariant `ahead`: a record that the log has confirmed is stored under its lease, without a hole."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import orjson

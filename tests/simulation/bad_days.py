@@ -3,8 +3,6 @@
 The load and the trouble begin together, once all processes are idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Checks that each side of a call learns what the other has done, as soon as the message is delivered."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

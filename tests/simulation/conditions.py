@@ -1,7 +1,5 @@
 """The kinds of faults, and which of them are in force."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

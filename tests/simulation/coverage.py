@@ -1,7 +1,5 @@
 """Sums up many runs: what occurred in them, and what did not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from textwrap import fill
 

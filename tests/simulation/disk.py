@@ -4,8 +4,6 @@ It keeps the promises that the store relies on: a batch is written completely or
 only the newest batches, a folder has one user, and damage is noticed by the read that meets it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from contextlib import nullcontext
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The audit checks that no handler runs under a lease that is released as unstarted.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from tests.simulation.machine import replaced

@@ -1,7 +1,5 @@
 """Injects the faults of a plan into an installation."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The invariant `fence`: no job expires or is granted while a worker counts on its lease."""
 
-from __future__ import annotations
-
 from tests.simulation.ledger import Invariant
 
 from tidelog.roles.worker.driver.leases import Phase

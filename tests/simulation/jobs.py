@@ -1,7 +1,5 @@
 """The application: jobs whose arguments say what they do, and an observer. All keep journals."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -3,8 +3,6 @@
 It keeps what compaction and retention delete. So it knows what the state of each partition must be.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from enum import StrEnum

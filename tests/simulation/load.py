@@ -3,8 +3,6 @@
 The kind in a job's key tells the audit how it must end. Operators touch only the kind `STEERED`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The replacements are global. So a process that simulates does nothing else meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -4,8 +4,6 @@ A request that was sent is carried out, whatever happens to its sender meanwhile
 the conformance suite of logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

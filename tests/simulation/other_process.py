@@ -1,7 +1,5 @@
 """Keeps simulations out of the process that runs the tests."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

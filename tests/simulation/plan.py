@@ -1,7 +1,5 @@
 """What a seed means: an installation, what its client does, and what goes wrong when."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -3,8 +3,6 @@
 A program is a tree. Each node is a method of `_Interpreter`, a unique name, and the method's arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count, islice
 from random import Random

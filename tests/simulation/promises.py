@@ -1,7 +1,5 @@
 """Checks the log against what its events do not show: the order of a call, cursors, and unread signals."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 

@@ -5,8 +5,6 @@ extends the path, and every other attempt must repeat it, even one that has lost
 with the sequences of its records. It has none while its record has only gone ahead, which `ahead.py` checks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """One run: follow the plan, let the faults cease, wait until all has ended, and check what is left."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

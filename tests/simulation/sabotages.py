@@ -1,7 +1,5 @@
 """Defects that are put into the product on purpose. If the simulation misses one, it proves too little."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from copy import copy

@@ -1,7 +1,5 @@
 """Names what has happened to the sagas of a run, so that the summary shows what the checks have met."""
 
-from __future__ import annotations
-
 from tests.torture.undos import begins_undos
 
 

@@ -4,8 +4,6 @@ The seed decides which loop runs next, and nothing else can. A process is crashe
 again: it gets no exception, so none of its `finally` blocks has an effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """Looks for a failing run, and shrinks it."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The invariant `slots`: no job waits while a worker of its queue has a free slot."""
 
-from __future__ import annotations
-
 from tests.simulation.ledger import Invariant
 from tests.simulation.machine import EPOCH, replaced
 

@@ -1,7 +1,5 @@
 """Compares the state in an engine with the ledger's fold of the log, a restored state and the projection."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec.structs import astuple

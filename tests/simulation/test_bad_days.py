@@ -1,7 +1,5 @@
 """One broken part harms no healthy job. Each scene has one trouble, and bounds what healthy jobs suffer."""
 
-from __future__ import annotations
-
 import pytest
 from tests.simulation.bad_days import Backlog, BehindBadJobs, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process

@@ -1,7 +1,5 @@
 """A job's timeout rests while the job only waits for an absent engine, and at no other time."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Crashes and freezes are those of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from random import Random

@@ -1,7 +1,5 @@
 """Fixed seeds pass, each sabotage is found, and a run can be repeated."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The troubles of `test_bad_days.py`. Each is an async function of a `Day`."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

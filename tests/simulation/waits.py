@@ -1,7 +1,5 @@
 """Checks by the true time that no wait of a handler ends early, whatever the clocks say."""
 
-from __future__ import annotations
-
 from tests.torture.jobs import Kind
 
 from tidelog_events.instants import SECOND

@@ -1,7 +1,5 @@
 """The assertions of a harness and their messages."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Batches and follow-ups, as an application uses them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients in a harness."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

@@ -1,7 +1,5 @@
 """`App.queue`: its mistakes, and its limits in the harness."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The same test writes the same log, and so does `tidelog replay`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import orjson

@@ -1,7 +1,5 @@
 """The exceptions of handlers, as a test gets them."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from datetime import UTC, datetime

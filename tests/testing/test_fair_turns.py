@@ -1,7 +1,5 @@
 """Fair turns, rates for each key and timed pauses, through the client and a worker."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

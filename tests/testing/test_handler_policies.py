@@ -1,7 +1,5 @@
 """A job that is enqueued without a retry policy has that of its handler."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidelog import App, JobContext, Retry, Schedule

@@ -1,7 +1,5 @@
 """Job control through the client, handlers and the harness."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

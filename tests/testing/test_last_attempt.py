@@ -1,7 +1,5 @@
 """Which attempt is the last: what a handler is told, and what exceptions in groups ask for."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 Each program runs twice in a harness. The operator comes at a fixed interval, and repairs as the guides say.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A harness answers as the client of a real installation does. Each test runs against both."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 

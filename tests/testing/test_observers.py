@@ -1,7 +1,5 @@
 """Observers in a harness."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

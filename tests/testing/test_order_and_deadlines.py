@@ -1,7 +1,5 @@
 """Order keys, deadlines and paused schedules, through the client and real handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The fixtures for pytest."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest_plugins = ["pytester"]

@@ -1,7 +1,5 @@
 """The records, schedules and events that tests and observers get have plain types."""
 
-from __future__ import annotations
-
 import copy
 import json
 import pickle

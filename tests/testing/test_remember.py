@@ -1,7 +1,5 @@
 """The harness keeps the keys of purged jobs taken for as long as the application's settings say."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidelog import App, Settings, SettingsError

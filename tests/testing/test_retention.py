@@ -1,7 +1,5 @@
 """What a failure, a batch and a join keep, and that everything is purged in the end."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Jobs in a harness run when the test lets time pass."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

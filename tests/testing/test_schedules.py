@@ -1,7 +1,5 @@
 """Schedules in a harness."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from tidelog import App, JobContext, JobState, Retry, Schedule

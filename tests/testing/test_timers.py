@@ -1,7 +1,5 @@
 """Virtual and real time in handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

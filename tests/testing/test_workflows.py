@@ -1,7 +1,5 @@
 """Workflows: steps, joins, repair, cancellation, and the graph of the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An installation on Kafka for each module, and foreign topics for each test."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """An application between two topics, which confluent-kafka writes and reads."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack, asynccontextmanager

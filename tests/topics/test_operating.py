@@ -1,7 +1,5 @@
 """Getting past bad records, deletions, replays and busy partitions, on Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

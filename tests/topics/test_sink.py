@@ -1,7 +1,5 @@
 """Sinks on Kafka. Most cases are what users of other producers have reported."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sources on Kafka. Most cases are what users of other consumers have reported."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@
 Exits with 0 if no rule was broken. The logs of all processes stay in the folder that it prints.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 A job is checked when it is purged, or at the end. So only jobs that are retained are in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 A saga and its children may be in different partitions. So it is checked when it is forgotten, or at the end.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The two sides may be in different partitions, whose events are read in any order
 when its caller is forgotten, or at the end.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@
 It prints a line for each rewrite and each kill, and ends when its standard input does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

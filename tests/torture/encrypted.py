@@ -3,8 +3,6 @@
 The data keys are known in advance, so that the audit can decrypt by the contract.
 """
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from typing import Final

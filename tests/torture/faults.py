@@ -1,7 +1,5 @@
 """Fault injection: a seed determines which process is killed or paused, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

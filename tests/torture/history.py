@@ -1,7 +1,5 @@
 """Checks the history of one job: its steps, its leases, its handlers and its parents."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

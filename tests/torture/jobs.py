@@ -3,8 +3,6 @@
 The key of a job starts with its kind, and the kind determines in which state the job must end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Journals of what handlers and observers did. Their processes append to them, and the audit reads them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable, Iterator

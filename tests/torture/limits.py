@@ -1,7 +1,5 @@
 """Checks that order keys, deadlines, limits for keys and pauses hold at each event."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Clients that enqueue and cancel jobs, and repeat what was not acknowledged. And an operator."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -8,8 +8,6 @@ Prints the seconds without progress for each outage. Exits with 0 if jobs always
 was broken. The logs of all processes stay in the folder that it prints.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

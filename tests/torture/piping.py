@@ -1,7 +1,5 @@
 """A source and a sink under torture. confluent-kafka writes the inputs and reads the outputs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -3,8 +3,6 @@
 These jobs have the highest priority, so that a backlog does not look like an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A torture run: processes are killed and paused under load, and an audit checks everything."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -7,8 +7,6 @@ settings. Exits with 0 if no rule was broken and no figure grows. The samples an
 stay in the folder that it prints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import os

@@ -1,7 +1,5 @@
 """Compares the tables in Postgres with the log."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The processes that a run kills and pauses: roles, the broker and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The audit accepts a correct run, and finds every kind of manipulation. The soak test finds what grows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

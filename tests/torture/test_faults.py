@@ -1,7 +1,5 @@
 """Planning and injecting faults."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The audit of order keys, deadlines, limits and pauses accepts the engine's events, and no others."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from tests.core.playing import Script, claim, dead, enqueue, pause, report, success, time_of

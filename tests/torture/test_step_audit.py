@@ -1,7 +1,5 @@
 """The audit finds a step that ran again, a signal that was lost, and a child that was created twice."""
 
-from __future__ import annotations
-
 import orjson
 from msgspec.structs import replace
 from tests.core.playing import Script, claim, enqueue, lease, report, success, time_of

@@ -1,7 +1,5 @@
 """A minute of torture. `make torture` runs it for longer, with another seed each time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The audit finds each way to break the rule of undos, and books that do not balance."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from msgspec.structs import replace

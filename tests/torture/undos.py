@@ -5,8 +5,6 @@ open and failed children have ended, and its handler never runs again. `CallAudi
 ends of the children and the undos are true. Nothing here uses the product's code for undos.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """What proves that a process of this host has died, and what does not."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

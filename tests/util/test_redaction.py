@@ -1,7 +1,5 @@
 """Secrets in errors are removed before anything is stored, logged or traced."""
 
-from __future__ import annotations
-
 import logging
 import resource
 import subprocess

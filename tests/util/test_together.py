@@ -1,7 +1,5 @@
 """Several things at once."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

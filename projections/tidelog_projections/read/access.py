@@ -1,7 +1,5 @@
 """What the database role may read of steps. Readers leave out the rest, and say that it is unknown."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 

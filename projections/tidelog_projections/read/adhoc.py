@@ -1,7 +1,5 @@
 """Runs a query that a user has written, for `tidelog sql`."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Who changed what: the tables `audit` and `erasures` (docs/postgres.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 

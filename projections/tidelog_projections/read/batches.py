@@ -1,7 +1,5 @@
 """What batches wait for, for `tidelog why`, `tidelog batch` and `tidelog doctor`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Queries about calls: a job's awaited or failed children, its callers, and cycles among these jobs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.calls import Child

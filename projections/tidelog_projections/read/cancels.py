@@ -11,8 +11,6 @@ The order of a cancel depends on `waiters`, so a role without its grants is refu
 steps or history, the last two queries find nothing, and the cancel reports the jobs that it cannot follow.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from asyncpg import InsufficientPrivilegeError

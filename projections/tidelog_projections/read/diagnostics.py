@@ -1,7 +1,5 @@
 """A job and what may keep it from running: parents, queue, jobs ahead of it, worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The jobs whose steps have failed and will be tried again, in groups by their error."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 

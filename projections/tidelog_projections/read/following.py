@@ -1,7 +1,5 @@
 """What is new to the followers of jobs, and why values are missing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The state of Postgres, the schema and the queues, for `tidelog doctor`. Changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

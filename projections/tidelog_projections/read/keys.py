@@ -4,8 +4,6 @@ No index of `jobs` has the key, since it would slow down every job with one. So 
 a queue, or a sample of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -7,8 +7,6 @@ after the fork are lost. Comparing rows instead would take expired history and p
 The changes that an earlier rebuild has saved have a fork of their own. The log has those before it again.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.instants import Instant

@@ -1,7 +1,5 @@
 """The table `lost_jobs`: the jobs that a log lacks, saved before a rebuild deletes their rows."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.identity import JobId

@@ -1,7 +1,5 @@
 """Order keys: whose turn it is, and which keys are stopped."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The search in payloads. No index covers them, so each search reads a bounded part of a list of jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field, replace

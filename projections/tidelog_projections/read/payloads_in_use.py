@@ -1,7 +1,5 @@
 """The payloads that workers will get, and when each job type was last enqueued: for `tidelog check`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.identity import JobId, QueueName, ScheduleId

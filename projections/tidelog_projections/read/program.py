@@ -3,8 +3,6 @@
 `program` is pure. The job's page, `tidelog steps` and `tidelog why` all show what it returns.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which events the timeline of a job needs, and what its queue was like before the first of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ There may be a queue for each customer. So no statement reads the jobs of more t
 show only the `busiest` ones.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 

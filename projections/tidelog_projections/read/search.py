@@ -1,7 +1,5 @@
 """Finds jobs, queues, job types and schedules by a part of their names, for the search field (`search`)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """What will run next: `due` jobs in the order in which workers get them, then `later` ones."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from heapq import merge
 from itertools import islice, pairwise

@@ -4,8 +4,6 @@ A name has one row, whose key encrypts. A merged backup may add earlier keys, wh
 have a line feed and a time after the name (`merge_data_key` in `functions.sql`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Groups of failures: jobs of one type that failed for the same reason (docs/postgres.md)."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, field

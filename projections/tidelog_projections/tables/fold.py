@@ -6,8 +6,6 @@ during a rebuild the rows are ahead of the events.
 What runs for each event compares types: because of their metaclass, `isinstance` takes up to 0.7 µs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The history of jobs: which transitions are kept (docs/postgres.md), and where."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

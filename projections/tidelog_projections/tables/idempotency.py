@@ -1,7 +1,5 @@
 """The table `idempotency_keys`, which monitors write: for which jobs each Idempotency-Key was used."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:

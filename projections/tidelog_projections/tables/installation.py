@@ -1,7 +1,5 @@
 """The table `installation`: what an installation remembers of itself, and the log does not have."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Reads and writes the rows of jobs for the projector: `jobs`, their tags, parents and history."""
 
-from __future__ import annotations
-
 from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """What handlers have recorded with `ctx.step`, `ctx.call` and their waits: the table `job_steps`."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from typing import TYPE_CHECKING, Final
 

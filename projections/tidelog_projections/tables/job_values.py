@@ -4,8 +4,6 @@ It needs no exact fence. Followers read in the order of leases, and the first ro
 values of every step that has no record. So whatever a stale worker adds is either skipped or withdrawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple

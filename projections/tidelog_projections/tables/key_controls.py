@@ -3,8 +3,6 @@
 An event replaces one part of a row. So a rebuild may apply old events to newer rows, and ends right.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tidelog_events.identity import QueueName

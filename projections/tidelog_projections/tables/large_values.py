@@ -1,7 +1,5 @@
 """The tables `large_values` and `unused_values`, and the search for references in the other tables."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, cast
 
 from tidelog_postgres.errors import ProjectionRefused

@@ -1,7 +1,5 @@
 """Records of one partition of the log, and the position of the projection in it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence as SequenceOf
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Converts records, transitions, queue settings and positions to rows of Postgres, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace

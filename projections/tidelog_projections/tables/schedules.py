@@ -3,8 +3,6 @@
 `ScheduleRecord` applies the events. As with jobs, an event never changes a row that is newer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final

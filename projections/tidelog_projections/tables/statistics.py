@@ -1,7 +1,5 @@
 """Counts and durations by queue, job type and minute, in `queue_activity` (docs/postgres.md)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection

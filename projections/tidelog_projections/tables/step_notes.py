@@ -1,7 +1,5 @@
 """The times, races and current errors of steps: the table `step_notes`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.identity import JobId

@@ -1,7 +1,5 @@
 """Counts events for the view `workers` (docs/postgres.md), in the table behind it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

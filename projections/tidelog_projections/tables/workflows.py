@@ -6,8 +6,6 @@
 | `workflow` | one workflow with its jobs |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ record matches exactly one message of its channel, so the general `enqueue` and 
 message of a job type describes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from inspect import getdoc

@@ -1,7 +1,5 @@
 """Describes the limits of a queue and their origins, for `tidelog queues` and the dashboard."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.instants import SECOND

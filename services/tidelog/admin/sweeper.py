@@ -6,8 +6,6 @@ was anywhere on that way is in the tables when they are searched. Only a writer 
 is invisible. The grace time covers that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -5,8 +5,6 @@ dataclasses here also name and describe their documents in the OpenAPI. Jobs and
 payloads and outputs stay as they are in the log, byte for byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast

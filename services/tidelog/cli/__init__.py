@@ -3,8 +3,6 @@ May use: every package except `django` and `testing`.
 Start at: `commands.py`, which lists the commands.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

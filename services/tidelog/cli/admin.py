@@ -1,7 +1,5 @@
 """Commands for operators: `doctor`, `workers`, `rebuild` and `replay`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import replace

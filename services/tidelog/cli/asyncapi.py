@@ -1,7 +1,5 @@
 """`asyncapi`: what a program of another team needs to use the topics."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import redirect_stdout
 from typing import Annotated

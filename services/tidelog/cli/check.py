@@ -1,7 +1,5 @@
 """`check`: is this deploy safe?"""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 from os.path import expanduser

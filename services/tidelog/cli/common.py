@@ -1,7 +1,5 @@
 """What commands share: the settings, addresses for messages, the wait for current tables, and `one_call`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from tidelog.cli.console import print_message, print_result

@@ -1,7 +1,5 @@
 """Output: results go to standard output, messages for people to standard error."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`erase`, `rewrap`, and the option that gives a command the keys of an application."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 

@@ -1,7 +1,5 @@
 """Runs a command: its event loop, its signals, and its errors as messages and exit codes."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

@@ -5,8 +5,6 @@ module refuses what would give a setting a value that its author did not mean. M
 value, not even the name in a reference, because that may be a piece of a password.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Exit codes, and the errors that lead to them (docs/command-line.md)."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from tidelog.runtime.supervisor import EXIT_RETIRED, ProcessFailed

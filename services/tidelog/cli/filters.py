@@ -1,7 +1,5 @@
 """The options that select jobs. Each is one row of `_FILTERS`, from which all commands get it."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -97,7 +95,7 @@ def with_period_filters(command: CommandT) -> CommandT:
 
 def with_filters(command: CommandT, filters: Mapping[str, _Filter] = _FILTERS) -> CommandT:
     """Give a command the filters, before its keyword-only options. It receives them in its `**` parameter."""
-    *own, _ = inspect.signature(command, eval_str=True).parameters.values()
+    *own, _ = inspect.signature(command).parameters.values()
     for name, row in filters.items():
         option = typer.Option(_flag(name), metavar=row.metavar, help=row.help, rich_help_panel="Filters")
         hint = Annotated[row.hint, option]  # type: ignore[name-defined]

@@ -1,7 +1,5 @@
 """What all commands share: `--env-file`, repeated options, and the look of the help."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Commands about one job: `job`, `batch`, `history` and `why`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -1,7 +1,5 @@
 """The commands that enqueue, list and change jobs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer

@@ -1,7 +1,5 @@
 """`tidelog keys`: lists the concurrency keys of a queue, and changes the controls of one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer

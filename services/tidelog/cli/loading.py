@@ -1,7 +1,5 @@
 """Loads the application that `MODULE:APP` names, or explains why it cannot be loaded."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

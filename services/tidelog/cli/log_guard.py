@@ -5,8 +5,6 @@ some never see the call, as in Alembic's `env.py`. So Tidelog's loggers are exem
 hides errors is the application's choice, so it is reported but not undone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import logging.config

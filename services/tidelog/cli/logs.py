@@ -4,8 +4,6 @@ Job types, errors, tags and payloads come from other people. Control characters 
 or fake a line, so they are escaped wherever a terminal may show them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

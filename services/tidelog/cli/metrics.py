@@ -1,7 +1,5 @@
 """The option `--metrics`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

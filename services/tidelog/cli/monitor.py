@@ -1,7 +1,5 @@
 """`monitor`, which serves the dashboard and the HTTP API, and the commands for signing in."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 

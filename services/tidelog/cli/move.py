@@ -1,7 +1,5 @@
 """The command `move-log`, and the move of `init --move-log`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """`observe`, which runs observers, and `observers`, which lists and controls them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Literal

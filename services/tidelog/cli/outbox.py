@@ -1,7 +1,5 @@
 """`outbox`, which shows and creates the databases in which applications enqueue jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`tidelog history` without a job id: the jobs of a period, or the totals of their concurrency keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar

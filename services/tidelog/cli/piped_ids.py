@@ -4,8 +4,6 @@ A second column is refused, because it may hold the ids of other jobs, such as p
 the input, which may be the wrong file.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterator

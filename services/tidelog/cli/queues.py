@@ -1,7 +1,5 @@
 """The commands that list, pause and limit queues."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -4,8 +4,6 @@ A handler may spin, block, exit, or print the values of its job. Only a process 
 the command and its output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

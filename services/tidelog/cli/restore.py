@@ -1,7 +1,5 @@
 """The commands `restore`, `enqueue-lost` and `repeat-lost`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """`tidelog retention`: how long the log keeps events, and with them the payloads of deleted jobs."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Annotated
 

@@ -4,8 +4,6 @@ A full disk or a closed pipe would otherwise raise in each handler that prints. 
 streams alone, because their output is their result.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The commands that list, trigger, pause and remove schedules."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """`tidelog sql`: queries the tables without an address or a client of Postgres."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The commands about the steps of a job: `steps` and `signal-job`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """The command `what-if`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

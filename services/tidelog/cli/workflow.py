@@ -1,7 +1,5 @@
 """`tidelog workflow`: shows a workflow as a graph, repairs or cancels it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Final
 

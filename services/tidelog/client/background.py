@@ -1,7 +1,5 @@
 """`ClientThread`: the client behind `App.sync_client()`, in a background thread of each process."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

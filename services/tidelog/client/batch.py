@@ -1,7 +1,5 @@
 """`Batch`: a job that waits for its members, while they are being enqueued."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Iterable, Sequence
 from contextlib import suppress
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Calls async methods without `await`, for `SyncClient` and `SyncHarness`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import timedelta

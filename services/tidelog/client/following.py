@@ -1,7 +1,5 @@
 """The updates of `Client.follow`, and how they follow from the rows that workers have written."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

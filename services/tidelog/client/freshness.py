@@ -8,8 +8,6 @@ An enqueue may return before an engine has written its event. So a read that mus
 for the engines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

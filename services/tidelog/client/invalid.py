@@ -1,7 +1,5 @@
 """Exceptions for malformed commands, which the client raises before it sends. `errors` exports them too."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS

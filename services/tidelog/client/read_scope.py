@@ -5,8 +5,6 @@ For the same reason, timeouts rest during such a wait, and while a command waits
 does not rest them while a step works in another branch, since that step may hang.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Repairs a workflow job by job, and says which jobs it has left (docs/how-to/workflows.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 from typing import Final, TypeAlias

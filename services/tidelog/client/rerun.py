@@ -4,8 +4,6 @@ The id of a copy follows from the original job and a generation, even if the cop
 So a rerun may be repeated, even after its copies have ended and match its filters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from datetime import datetime

@@ -5,8 +5,6 @@ for Sentry. It adds the live stack to a log record without an exception, and app
 themselves, for example in a middleware. Only `before_send` sees such an event when it is complete.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Iterator

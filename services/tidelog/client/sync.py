@@ -1,8 +1,7 @@
 """`SyncClient`: the methods of `Client`, without `await`. They share its signatures and docstrings."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
+from annotationlib import Format
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import timedelta
 from functools import wraps
@@ -59,7 +58,7 @@ def without_await(
 ) -> Callable[Concatenate[Any, P], SyncJobList]: ...
 def without_await(method: Any) -> Any:
     """Turn a function whose first argument is a `Client` into one that takes a `SyncClient`, and blocks."""
-    declared = signature(method)
+    declared = signature(method, annotation_format=Format.STRING)
     is_of_client = getattr(Client, method.__name__, None) is method
 
     @wraps(method)

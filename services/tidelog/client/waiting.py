@@ -6,8 +6,6 @@
 - The two threads share no lock here, because it would be a green one in a patched process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

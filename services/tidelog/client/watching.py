@@ -1,7 +1,5 @@
 """Waits for the end of a job: for the reply of its engine, and in Postgres in case that reply is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine

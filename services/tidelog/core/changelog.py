@@ -4,8 +4,6 @@ The key of an entry is the key of the entity, after the prefix of its table. Job
 prefix: only job ids contain a slash, and no queue name begins with one of the prefixes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain

@@ -1,7 +1,5 @@
 """`Keeper`: the job for whose repair another job is kept (docs/adr/0021)."""
 
-from __future__ import annotations
-
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState

@@ -5,8 +5,6 @@ enqueue, and the parent. Job ids are reused, but these numbers are not. So a lat
 is ignored.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias, TypedDict
 
 import msgspec

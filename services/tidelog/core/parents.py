@@ -7,8 +7,6 @@ A job reads the parents of its joins too. So a join that has succeeded *holds* i
 partitions, which means that it tells them of its end only when the job above it has ended.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from tidelog.core.keeper import Keeper

@@ -1,7 +1,5 @@
 """`tidelog replay`: runs commands on virtual time, without any service (docs/how-to/testing.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A producer and a consumer group that know nothing of Tidelog but the names of two topics."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

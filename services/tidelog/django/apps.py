@@ -1,7 +1,5 @@
 """Connects Tidelog with Django when that starts."""
 
-from __future__ import annotations
-
 import logging
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

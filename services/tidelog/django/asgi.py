@@ -1,6 +1,6 @@
 """Mounts the dashboard in a project's ASGI application, with Django's users and permissions."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail at the imports for type checkers
 
 from contextlib import suppress
 from importlib import import_module

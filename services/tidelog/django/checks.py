@@ -1,7 +1,5 @@
 """The system checks of the settings. They do not connect."""
 
-from __future__ import annotations
-
 from django.apps import apps
 from django.core import checks
 

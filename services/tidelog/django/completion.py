@@ -1,7 +1,5 @@
 """Completes an `App` with the project's handlers and tasks, before it runs jobs."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from types import ModuleType

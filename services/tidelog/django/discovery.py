@@ -4,8 +4,6 @@ Reusable apps often have a `tasks` module for Celery, which fails to import with
 runs or checks jobs needs all modules. Others look for the `App`, and can do without some.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Creates and upgrades Tidelog's schemas in `manage.py migrate`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any, TextIO

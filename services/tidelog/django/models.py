@@ -1,7 +1,5 @@
 """The permissions of the dashboard. Django attaches permissions to a model; this one has no table."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.db import models

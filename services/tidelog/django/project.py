@@ -1,7 +1,5 @@
 """Finds the project's `App`."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache
 from pkgutil import resolve_name

@@ -1,7 +1,5 @@
 """Django's API for tasks: `django.tasks`, or the package django-tasks if the project uses that."""
 
-from __future__ import annotations
-
 import json
 import re
 from importlib import import_module

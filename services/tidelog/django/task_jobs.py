@@ -1,7 +1,5 @@
 """The handlers that run the tasks of `django.tasks`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

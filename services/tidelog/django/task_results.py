@@ -1,7 +1,5 @@
 """Converts between a `TaskResult` and the job behind it."""
 
-from __future__ import annotations
-
 import builtins
 import re
 from collections.abc import Mapping, Sequence

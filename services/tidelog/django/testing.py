@@ -1,7 +1,5 @@
 """The harness of a Django project."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from inspect import iscoroutinefunction, isroutine

@@ -1,7 +1,5 @@
 """What an operator should know before an action on many jobs, for the command line and the dashboard."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@
 pure, and quotes only names, so its sentences need no key and no scope.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 

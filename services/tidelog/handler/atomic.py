@@ -3,8 +3,6 @@
 A step whose rows were rolled back is not done, and a cursor must not point past rows that do not exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -7,8 +7,6 @@ Records are taken where `logging` creates them, not by a handler on the root log
 those handlers, some loggers do not propagate, and `basicConfig` does nothing once there is a handler.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The cursor of one attempt: a value that it saves without a round trip (docs/protocol/steps.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

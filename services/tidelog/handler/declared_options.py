@@ -1,7 +1,5 @@
 """The options that a job type gives to each of its jobs (docs/how-to/job-types.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, TypedDict
 

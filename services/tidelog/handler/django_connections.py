@@ -6,8 +6,6 @@ wrapper is dropped too, whatever `CONN_MAX_AGE` says. Nothing here imports Djang
 application has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """What an attempt has emitted and withdrawn, until its worker writes it (docs/how-to/progress.md)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ UTF-8 cannot encode. Describing it must not fail, so every part has a limit. Sec
 any text is truncated, which could separate them from the name that marks them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import traceback

@@ -1,7 +1,5 @@
 """What a type hint alone says about the round trip through JSON, read from pydantic's core schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Resets what a thread keeps between handlers: the application's thread hooks, and Django's connections."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """`JobType`: what the producers and the workers of a job share (docs/how-to/job-types.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import update_wrapper
 from inspect import Parameter

@@ -1,7 +1,5 @@
 """Cleans the exceptions in the records of all of Tidelog's loggers, before any log handler gets them."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache
 from typing import Any

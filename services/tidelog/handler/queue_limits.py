@@ -1,7 +1,5 @@
 """The limits that an application declares for its queues. `roles/worker/queue_limits.py` sends them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Cron steps start again with each minute, hour and day: `*/7` in the minutes mean
 minutes later. Intervals that would be uneven are rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, Literal, TypeAlias

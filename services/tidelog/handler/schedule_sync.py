@@ -4,8 +4,6 @@ An equal definition changes nothing, so any number of workers can put it. `roles
 the schedules removed that no worker declares.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """The schedules that an application declares. `schedule_sync.py` creates and removes them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Final

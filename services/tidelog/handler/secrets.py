@@ -4,8 +4,6 @@ JSON has no bytes, and pydantic reads them only as UTF-8. So other `SecretBytes`
 the payload lists their paths under a name that no parameter can have.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ The signature is checked when the job is declared, so mistakes are found at impo
 is checked for each value: a handler receives the arguments that were given, or they are refused.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping

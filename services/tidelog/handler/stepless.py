@@ -1,7 +1,5 @@
 """The cursor and the ending of an attempt whose handler takes no `StrictContext`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """`Template`: derives a key or a tag from the arguments of a job (docs/how-to/job-types.md#templates)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from difflib import get_close_matches

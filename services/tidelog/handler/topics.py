@@ -1,7 +1,5 @@
 """`Source` and `Sink`: the Kafka topics of a job type (docs/how-to/topics.md)."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterable

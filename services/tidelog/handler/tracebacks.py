@@ -5,8 +5,6 @@ Tidelog's own. If anything was removed from the exception, all its frames are em
 probably in a variable too.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Iterator

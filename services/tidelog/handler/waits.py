@@ -3,8 +3,6 @@
 They do not derive from `Exception`, so that `except Exception` does not mistake a wait for a failure.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import cast
 

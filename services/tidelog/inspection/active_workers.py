@@ -1,7 +1,5 @@
 """Which workers are active, according to the end of the topic `commands`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -5,8 +5,6 @@ log are those into which its projectors write, and the offsets that the projecto
 are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The events of one job, read from the log."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """How far readers are behind the log."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

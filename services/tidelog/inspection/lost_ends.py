@@ -1,7 +1,5 @@
 """Detects that a partition has lost its newest records, as after a power failure of its only broker."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final, Self
 from zlib import crc32

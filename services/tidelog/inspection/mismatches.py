@@ -1,7 +1,5 @@
 """Whether a position in the tables belongs to this log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from hashlib import blake2b

@@ -4,8 +4,6 @@ The state has offsets of other topics, and each queue is in the partition that i
 count select. So it is wrong in a copy of the topics, and after partitions were added.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.core.changelog import POSITION_KEY, Origin, misplaced_queue, origin_in

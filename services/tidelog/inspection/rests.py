@@ -1,7 +1,5 @@
 """The header in which an engine tells `tidelog doctor` which workers rest from a job type."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from typing import Final, Self

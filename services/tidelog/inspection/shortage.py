@@ -1,7 +1,5 @@
 """The header in which an engine tells `tidelog doctor` that its jobs fill its memory or its disk."""
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds and reads the events of a period in a partition: for timelines, deploy checks and what-ifs."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing

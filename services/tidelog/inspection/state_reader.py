@@ -3,8 +3,6 @@
 A takeover, an observer and a rebuild all read it this way. Each keeps the entries where it needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import chain

@@ -1,7 +1,5 @@
 """The transactions that stay open, and so hide all later records of their partitions from every reader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

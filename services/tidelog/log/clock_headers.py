@@ -1,7 +1,5 @@
 """The headers from which clients and `tidelog doctor` learn of wrong clocks. No decision depends on them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple, Self
 

@@ -5,8 +5,6 @@ send, and that engines of 0.11.0 lack, travel in a header. That needs no negotia
 an engine takes over while the command is in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 

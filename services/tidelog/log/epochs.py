@@ -5,8 +5,6 @@ partition has lost records if an epoch now ends before an offset that was read i
 that end on was written afterwards.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from tidelog.log.port import Reader, TopicPartition

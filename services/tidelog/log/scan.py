@@ -1,7 +1,5 @@
 """Reading a partition up to a known end: for takeovers, rebuilds, and the history of a job."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

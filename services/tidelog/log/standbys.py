@@ -8,8 +8,6 @@ The result depends on the arguments alone, so every process computes the same on
 exist, so the copying that it asks for does not change it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from math import ceil

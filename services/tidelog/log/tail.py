@@ -4,8 +4,6 @@ Offsets have gaps in Kafka, from transaction markers, aborted transactions and c
 before the end offset may not exist, and the search goes back in ever larger steps.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Final

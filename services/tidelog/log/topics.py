@@ -1,7 +1,5 @@
 """The topics of an installation (docs/protocol/log.md): names, settings, and checks of existing topics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A fixed size under a fixed timeout fails on a slow network, and so does each ret
 start again while their request still transfers data, and batches are as large as the network allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The name, labels and meaning of every metric (docs/how-to/metrics-and-traces.md)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The HTTP server of metrics and probes. Its clients cannot use up the threads or files of the process."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

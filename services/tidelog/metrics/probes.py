@@ -5,8 +5,6 @@ is only that this loop turns, so no outage can fail it. Readiness is checked in 
 request reads two values and is answered at once, however slow the log is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -3,8 +3,6 @@
 Metrics of the application, in the default registry of `prometheus_client`, are served too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

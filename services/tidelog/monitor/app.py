@@ -1,7 +1,5 @@
 """`monitor_app`: the monitor as an ASGI application."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Sends a command about a concurrency key for a user, in one queue or in all."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tidelog.monitor.operations import execute

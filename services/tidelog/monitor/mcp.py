@@ -1,7 +1,5 @@
 """Serves the MCP tools over HTTP, at `/mcp`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

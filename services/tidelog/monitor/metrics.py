@@ -1,7 +1,5 @@
 """The metrics of a monitor."""
 
-from __future__ import annotations
-
 import time
 from http import HTTPMethod
 from typing import TYPE_CHECKING, Final

@@ -3,8 +3,6 @@
 A new command needs one line here. It can then be sent from a form (`actions.py`) and through the API.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from tidelog.client.building.checking import check_command, check_job_id

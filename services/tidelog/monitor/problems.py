@@ -1,7 +1,5 @@
 """Errors as problem documents (RFC 9457), and the status of each result of a command."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Serves the monitor on an address."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

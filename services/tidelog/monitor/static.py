@@ -1,7 +1,5 @@
 """Scripts, styles and icons. Their addresses contain a hash, so browsers may cache them permanently."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from functools import cache

@@ -1,7 +1,5 @@
 """Streams of server-sent events. They are limited in number, and end with their user's access."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Requests for a job share a reading and its result. One reading runs at a time, a
 job that has not ended takes at most 5 % of the process's time, and all jobs together half.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

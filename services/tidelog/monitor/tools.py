@@ -4,8 +4,6 @@ Each operation of the API is a tool with the same permissions. Its parameters co
 API, so a new operation is a new tool.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ then continues at its *bookmark*, a record beside the dead letters. A restore co
 gives the events other offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """`ObserverContext`: the event that an observer's handler is called for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Both are records on one partition, so a request can mean all letters up to an of
 redrive. The key is the observer's id, and the header `kind` tells them apart. Readers skip unknown kinds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass

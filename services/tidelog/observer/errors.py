@@ -1,7 +1,5 @@
 """Errors about observers."""
 
-from __future__ import annotations
-
 from tidelog_events.errors import TidelogError
 
 

@@ -1,6 +1,6 @@
 """The log as a typed topic for Faust (`docs/kafka.md`)."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail at the imports for type checkers
 
 import logging
 from typing import TYPE_CHECKING, Any

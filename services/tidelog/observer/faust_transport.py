@@ -13,8 +13,6 @@
 - A new topic gets the replication of Tidelog's topics, and is used only once all brokers know it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from contextlib import suppress

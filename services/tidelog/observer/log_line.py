@@ -1,7 +1,5 @@
 """A ready-made handler that logs each transition as one line."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

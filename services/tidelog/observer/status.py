@@ -1,7 +1,5 @@
 """The lag and dead letters of all observers that have run on a log, whichever process runs them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import aclosing

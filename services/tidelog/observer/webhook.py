@@ -3,8 +3,6 @@
 Receivers in Python check the signature with `verify`. For other languages see `docs/how-to/observers.md`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import re

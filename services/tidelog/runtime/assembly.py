@@ -5,8 +5,6 @@ The worker stops first, then the lifespan, the engine and the rest. So the engin
 process the worker's last outcomes, and what the lifespan enqueues at its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

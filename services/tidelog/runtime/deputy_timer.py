@@ -1,7 +1,5 @@
 """Decides from when and until when a host needs a deputy. `leader.py` explains leaders and deputies."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tidelog_events.backoff import ExponentialDelay

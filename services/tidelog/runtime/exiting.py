@@ -1,7 +1,5 @@
 """Ends a process. Python would wait without a limit for the application's threads, pools and children."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

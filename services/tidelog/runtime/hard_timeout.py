@@ -4,8 +4,6 @@ If the worker reported them itself, the next attempt could start while the handl
 If the reports are lost on the way, the leases expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import logging

@@ -1,7 +1,5 @@
 """What keeps the roles of `tidelog.running` from their work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

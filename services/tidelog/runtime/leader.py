@@ -30,8 +30,6 @@ A follower runs none of them, and reads their problems from those files. A leade
 its roles fail. It keeps restarting them, and does not know whether it has a deputy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ The leader keeps writing the state of its roles into the file. If the file stays
 Another process then replaces the file, and the old leader stops its roles when it notices that.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

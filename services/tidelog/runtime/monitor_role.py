@@ -1,7 +1,5 @@
 """Opens a monitor, alone or beside the other roles."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator

@@ -5,8 +5,6 @@ elsewhere, so none can block another. A source or a sink calls the application's
 reads, so each has a loop of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Collection

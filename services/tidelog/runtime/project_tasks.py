@@ -1,7 +1,5 @@
 """Loads the tasks and jobs of a Django project for `running`. Their modules may query its database."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from enum import Enum, auto

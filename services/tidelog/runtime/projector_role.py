@@ -1,7 +1,5 @@
 """Opens a projector, with the relays of its outboxes and the sweeper of large values."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 This process never imports the application, so it survives any error in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

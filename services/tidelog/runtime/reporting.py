@@ -1,7 +1,5 @@
 """How work that the command line shares with `tidelog.running` tells a person what it does."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -3,8 +3,6 @@
 `supervisor.py` restarts child processes. All three use the loop in `util/restarts.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """The lifecycle of a role: open it, run it until a stop, and close it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

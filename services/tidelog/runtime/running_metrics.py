@@ -4,8 +4,6 @@ The processes of a web server share its port, so a scrape there would reach any 
 therefore takes a port of its own from a range.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

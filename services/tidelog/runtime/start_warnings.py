@@ -1,7 +1,5 @@
 """Warnings soon after a start. Their checks ignore errors, since the roles meet and log the same ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stops a process on SIGINT and SIGTERM, or when its parent has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

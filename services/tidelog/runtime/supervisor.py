@@ -1,7 +1,5 @@
 """Child processes that run a role, and their restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

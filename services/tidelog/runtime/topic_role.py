@@ -1,7 +1,5 @@
 """Opens the sources and sinks of an application."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial

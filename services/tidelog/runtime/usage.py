@@ -1,7 +1,5 @@
 """What the command line and `tidelog.running` both need to read their arguments."""
 
-from __future__ import annotations
-
 import getpass
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ Silence alone proves nothing: the lock's holder may be within its timeout, while
 theirs. Checks are counted instead of seconds, so that a suspended host gets its time to recover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The error for invalid settings, and its wording."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

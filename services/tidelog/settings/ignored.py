@@ -4,8 +4,6 @@ An unknown name may belong to a later release, after a rollback, or to the appli
 resembles a setting is a mistake, and only if that setting would keep its default because of it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

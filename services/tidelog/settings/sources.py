@@ -1,7 +1,5 @@
 """Where settings are written: the file, the variables, and their names in messages."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parses and checks the value of a single setting. Its `ValueError` says what the value must be."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

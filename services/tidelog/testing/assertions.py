@@ -1,7 +1,5 @@
 """The assertions of a harness. Their messages list what was enqueued, or what happened to a job."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ So they use the test's database connection, and see the rows of its open transac
 harness has another thread, because Django refuses queries in a thread with a running loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

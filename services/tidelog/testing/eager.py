@@ -4,8 +4,6 @@ Django reports no commit in a `TestCase`, and a connection of SQLAlchemy reports
 to see its rows. So the methods that commit are wrapped while the harness is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Commands and replies are encoded as for a real log, so that tests also find values that cannot be encoded.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Failed attempts and their exceptions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Async handlers run on the test's event loop. Plain functions run in threads, one
 order each time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """`Harness`: runs an application on virtual time, in memory (docs/how-to/testing.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext

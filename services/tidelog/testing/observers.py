@@ -1,7 +1,5 @@
 """Runs the observers of an application in a harness, with retries and timeouts on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

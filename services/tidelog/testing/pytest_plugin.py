@@ -3,8 +3,6 @@
 pytest_plugins = ["tidelog.testing.pytest_plugin"]
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Gives the engine of a harness the limits that an application declares."""
 
-from __future__ import annotations
-
 from tidelog.app import App
 from tidelog.handler.queue_limits import check_queue_names
 from tidelog.handler.schedules import actor_of

@@ -1,7 +1,5 @@
 """`Harness(replay=True)`: compares the path of a durable handler with that of its earlier attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 from dataclasses import fields, is_dataclass
 from datetime import date, time, timedelta

@@ -1,7 +1,5 @@
 """`SyncHarness`: the harness for tests without `await`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final, Literal, Self
 

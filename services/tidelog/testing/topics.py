@@ -1,7 +1,5 @@
 """The topics of sources and sinks in a harness. Each has one partition."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from datetime import datetime

@@ -4,8 +4,6 @@ Handlers share the test's event loop with code that needs real timers, such as a
 variable marks the code of handlers, and of the tasks that they start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Claims do not wait at the engine. They are held here until a job is due or their
 driver's clock stops while the worker is idle, so a year without jobs costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque

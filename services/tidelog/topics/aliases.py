@@ -4,8 +4,6 @@ It only renames, by pydantic's core schema. Validating the output again would ru
 and serializers twice, and could change values. An output that may have its aliases already must not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 

@@ -5,8 +5,6 @@ would then look new, and skip or repeat records. So a record beside the observer
 topic each group follows.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing, suppress
 from enum import Enum
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """What operators ask of sources and sinks. The requests are records beside the observers' dead letters."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Final, Generic, TypeVar
 

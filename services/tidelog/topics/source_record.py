@@ -4,8 +4,6 @@ The source only wraps the record. The worker decodes it, so a decoder that fails
 blocks no other key, and can be mended before a requeue.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

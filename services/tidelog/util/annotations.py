@@ -5,8 +5,6 @@ each hint is resolved by itself, and only if it is needed. Python computes the h
 together, and the plain `inspect.signature` raises if one fails. Here such a hint stays a forward reference.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from annotationlib import Format, get_annotations

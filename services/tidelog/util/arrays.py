@@ -1,7 +1,5 @@
 """Recognizes the values of NumPy without importing it."""
 
-from __future__ import annotations
-
 from dataclasses import is_dataclass
 
 

@@ -3,8 +3,6 @@
 Stored times come from the wall clock. Waits use the monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

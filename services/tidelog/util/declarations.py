@@ -1,7 +1,5 @@
 """Checks that jobs, observers and tasks share, such as whether a second declaration repeats the first."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Times, durations, numbers and lists as text, and untrusted text made safe for a terminal."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from decimal import Decimal

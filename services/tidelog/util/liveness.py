@@ -12,8 +12,6 @@ each death that a check proves. And once a minute it *sweeps* the whole folder, 
 that other scopes have abandoned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """How much memory this process uses, and how much it may use."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

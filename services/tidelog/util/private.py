@@ -1,7 +1,5 @@
 """Folders that other accounts of the machine cannot read. They hold payloads and secrets."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -4,8 +4,6 @@ The messages may come from anyone, so redaction takes linear time: every pattern
 looks a bounded distance ahead for a value, and then consumes that value without backtracking.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterable

@@ -10,8 +10,6 @@ behind. So a worker repeats a command soon only if it is *in doubt*:
 One long timeout covers the remaining losses, such as replies that expired before a frozen worker read them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 DOUBT_SECONDS: Final = 2.0

@@ -1,7 +1,5 @@
 """The one loop that restarts roles. Its callers say which failures it survives, and what they log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

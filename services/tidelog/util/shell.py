@@ -1,7 +1,5 @@
 """Commands that users can paste into a shell."""
 
-from __future__ import annotations
-
 import shlex
 
 

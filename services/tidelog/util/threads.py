@@ -1,7 +1,5 @@
 """A thread with its own event loop, threads for plain functions, and calls from threads to an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

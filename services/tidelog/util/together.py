@@ -1,7 +1,5 @@
 """Runs unlike coroutines at the same time, so that their round trips overlap."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager

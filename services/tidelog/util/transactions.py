@@ -3,8 +3,6 @@
 Neither library is imported before one of its connections is given.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Callable
 from enum import Enum, auto

@@ -4,8 +4,6 @@ ASGI says so only after the last response has ended. uvicorn, also under gunicor
 method of its server, whose state shows it earlier.
 """
 
-from __future__ import annotations
-
 import signal
 
 

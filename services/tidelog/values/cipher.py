@@ -1,7 +1,5 @@
 """`Cipher`: finds the keys of an application, and creates and erases its data keys."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import OrderedDict

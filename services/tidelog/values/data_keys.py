@@ -5,8 +5,6 @@ in Postgres even if the application has its own store, so that a `KeyStore` need
 what release 0.3.0 has erased, the rows of `earlier_keys` serve as marks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Each value is encrypted with a key of its own, derived from a salt of 24 bytes. 
 AES-GCM with one key and random nonces is safe for 2**32 values, which a busy installation writes in days.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import lru_cache

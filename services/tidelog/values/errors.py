@@ -1,7 +1,5 @@
 """Why a process cannot get at a value. The errors of encryption are subclasses, with the same rules."""
 
-from __future__ import annotations
-
 from tidelog_events.errors import TidelogError
 
 

@@ -1,7 +1,5 @@
 """Where data keys are kept: outside of the log, so that they can be deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """`Keys` and `Encryption`: how an application configures its encryption."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`LargeValues`: exchanges values for references, and references for values."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

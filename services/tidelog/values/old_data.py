@@ -4,8 +4,6 @@ A reader of the package can skip this module. With encryption, such a record has
 secrets. For the people who see it decrypted, this masks what it would have lacked without encryption.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

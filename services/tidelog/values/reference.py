@@ -1,7 +1,5 @@
 """The reference: what the log has in place of a large value."""
 
-from __future__ import annotations
-
 import os
 import re
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Wraps the data keys in Postgres again, so that an old key of the application can be retired."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ when that value is read. Its other fields work, so a handler can still count the
 A large value that cannot be loaded is guarded for every reader, since its reference is of no use to any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from copy import copy

@@ -1,7 +1,5 @@
 """An installation on a log in memory, and one on Kafka."""
 
-from __future__ import annotations
-
 import pytest
 from tests.admin.doctor.local import LocalInstallation
 from tests.providers.kafka import GivenBroker

@@ -1,7 +1,5 @@
 """An installation whose roles run in this process, on a log in memory or on Kafka."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

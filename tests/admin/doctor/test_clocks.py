@@ -1,7 +1,5 @@
 """The doctor names the wrong clocks of other hosts."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """What the doctor finds in real installations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Findings about problems that a test cannot easily cause in a real installation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

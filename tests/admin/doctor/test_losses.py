@@ -1,7 +1,5 @@
 """A loss that an engine notices at its start reaches `doctor`, even if no command follows."""
 
-from __future__ import annotations
-
 import pytest
 from tests.core.playing import enqueue
 from tests.providers.waiting import until

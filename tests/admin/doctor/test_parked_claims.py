@@ -1,7 +1,5 @@
 """Parked claims have no commit, so `doctor` must tell them from commands that an engine has not read."""
 
-from __future__ import annotations
-
 import pytest
 from tests.log.memory import MemoryLog, MemoryStore
 

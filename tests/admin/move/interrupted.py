@@ -1,7 +1,5 @@
 """Runs a command in a child process that kills or freezes itself just before a given call."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """`tidelog restore` saves the jobs that its source lacks, and `tidelog enqueue-lost` enqueues them again."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

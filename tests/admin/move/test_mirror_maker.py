@@ -1,7 +1,5 @@
 """The manual's restore, with MirrorMaker 2 between two brokers. The first one is killed under load."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

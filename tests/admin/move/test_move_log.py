@@ -1,7 +1,5 @@
 """`tidelog move-log`: an installation moves from Postgres to Kafka while its workers run."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

@@ -3,8 +3,6 @@
 After each case every job runs once, or the command has refused and changed nothing.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """A busy installation loses its Kafka, restarts by itself, and is recovered by the runbook's commands."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

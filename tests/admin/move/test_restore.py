@@ -1,7 +1,5 @@
 """Restores from mirrors whose topics end at different moments, and from topics with added partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

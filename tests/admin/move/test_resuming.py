@@ -1,7 +1,5 @@
 """`tidelog move-log` is killed at each of its steps, and started again."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

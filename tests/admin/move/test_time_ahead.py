@@ -1,7 +1,5 @@
 """The runbook's way out for a partition whose time is far ahead (docs/runbooks/engine-is-down.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import uuid4
 

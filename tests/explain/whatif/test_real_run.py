@@ -1,7 +1,5 @@
 """A run of `tidelog up` on Postgres, and what the command, the API and the page make of it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Recordings of the real core on virtual time, where the truth is known exactly."""
 
-from __future__ import annotations
-
 import random
 from heapq import heappop, heappush
 from itertools import count

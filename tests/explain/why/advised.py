@@ -1,7 +1,5 @@
 """The application of `test_advice.py`. A file `fixed-QUEUE` repairs the handlers of a queue."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

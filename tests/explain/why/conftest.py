@@ -1,7 +1,5 @@
 """An installation on a log in memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A client of a running installation, which also sends the commands of workers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Random scripts that run through the core, whose state in each second is the truth about a timeline."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 

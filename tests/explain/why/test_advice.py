@@ -5,8 +5,6 @@ Each enabled button of a job's page is pressed too, and must do what its questio
 Every case has a queue of its own, and asks about the job with the key `job` unless it says otherwise.
 """
 
-from __future__ import annotations
-
 import ast
 import html
 import json

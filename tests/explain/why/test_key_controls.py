@@ -1,7 +1,5 @@
 """What `why`, `doctor` and autoscalers learn of the controls of single keys."""
 
-from __future__ import annotations
-
 from tests.admin.doctor.local import problems
 
 from tidelog.util.clock import wall_clock

@@ -1,7 +1,5 @@
 """`why`, `check` and `what-if` on the real logs, in Postgres and in Kafka."""
 
-from __future__ import annotations
-
 import pytest
 from tests.admin.doctor.local import QUEUES, LocalInstallation
 from tests.explain.why.session import session_of

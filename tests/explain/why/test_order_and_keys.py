@@ -1,7 +1,5 @@
 """What `why` and `doctor` say about order keys, deadlines, rates for each key and timed pauses."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from tests.admin.doctor.local import problems

@@ -1,7 +1,5 @@
 """Reasons that a test cannot easily bring about in a real installation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

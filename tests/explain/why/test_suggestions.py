@@ -1,7 +1,5 @@
 """Suggested commands can be pasted into a shell, whatever users have called their jobs."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Why a job was late. Random scripts run through the core, whose state in each second is the truth."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.explain.why.story import QUEUE, START, Story

@@ -1,7 +1,5 @@
 """Why a job is not running: each reason with its details, and several at once."""
 
-from __future__ import annotations
-
 import pytest
 from tests.admin.doctor.local import PARTITIONS, QUEUES, LocalInstallation, problems
 from tests.explain.why.session import Session, session_of

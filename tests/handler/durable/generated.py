@@ -7,8 +7,6 @@ picks later steps and their arguments. Crashes change which result comes first. 
 `TIDELOG_TEST_STRICT_SEEDS` sets the number of seeds for each case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """An application whose one strict handler can be deployed again, and the effects of its steps."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from functools import partial

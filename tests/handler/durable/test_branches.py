@@ -1,7 +1,5 @@
 """`gather`, `race` and the timeouts of calls."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Rare conditions of calls. Each test fails if one condition of the rules is taken out."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

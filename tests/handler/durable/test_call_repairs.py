@@ -1,7 +1,5 @@
 """What a requeue does to the calls of a job."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Calls, in cases that were reported for other workflow systems. Each test names its report."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Jobs that call jobs, with the real worker on virtual time. Repairs are in `test_call_repairs.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from contextlib import suppress

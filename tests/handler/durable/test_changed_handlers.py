@@ -1,7 +1,5 @@
 """A changed handler that skips a recorded step stops the job, and the advised remedies work."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

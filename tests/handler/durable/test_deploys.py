@@ -1,7 +1,5 @@
 """A new version of a strict handler builds on what its jobs have done, or stops them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 Their branches share no results here, because a step that is added, removed or repeated changes the order.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

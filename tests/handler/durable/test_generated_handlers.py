@@ -1,7 +1,5 @@
 """Whatever interrupts a generated strict handler, its job has the effects of one straight run."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

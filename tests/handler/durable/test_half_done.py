@@ -1,7 +1,5 @@
 """The options that cancel a job with recorded steps, and the warnings that name them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidelog import App, Schedule, StrictContext

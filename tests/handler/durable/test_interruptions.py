@@ -1,7 +1,5 @@
 """Strict handlers beside what else ends an attempt: stops, snoozes, broken rules and a replaying harness."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from signal import SIGTERM

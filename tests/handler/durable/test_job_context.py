@@ -1,7 +1,5 @@
 """A `JobContext` has no steps, waits or calls. Using one stops the job before any effect."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

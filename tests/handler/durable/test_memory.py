@@ -1,7 +1,5 @@
 """An attempt that has ended is freed at once, without the garbage collector."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import traceback

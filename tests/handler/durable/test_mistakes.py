@@ -1,7 +1,5 @@
 """A forgotten `await` or a shared cursor stops the job, and correct code that resembles them does not."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import suppress

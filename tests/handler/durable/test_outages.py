@@ -1,7 +1,5 @@
 """Tries and snoozes do not use up the records of a job."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

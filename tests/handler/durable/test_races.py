@@ -1,7 +1,5 @@
 """A race keeps its rivals and its time limit while a step runs, and after a requeue."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """`requeue(retry_failed=True)` after a deploy: a correct handler goes on, and a renamed step does not."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """A requeue that tries the caught failures again, and keeps what has succeeded."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """A broken rule stops the job before the next side effect, and a deploy with a requeue repairs it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """The value of a step comes back equal, or the step says so."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Coroutine, Iterable, Mapping
 from datetime import UTC, date, datetime

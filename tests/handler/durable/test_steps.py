@@ -1,7 +1,5 @@
 """Steps and the cursor, with the real worker on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Steps that retry themselves, and what a requeue does after their last failure."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Snoozes, sleeps and signals, with the real worker on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

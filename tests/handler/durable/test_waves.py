@@ -1,7 +1,5 @@
 """Records that are ready together are sent together, and behave as if they were sent one by one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

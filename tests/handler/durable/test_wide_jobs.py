@@ -1,7 +1,5 @@
 """A job with many children lingers in its worker, instead of being replayed for each of them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The logs that the conformance suite tests. To add one, write a `Cluster`, and add it to `LOGS`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

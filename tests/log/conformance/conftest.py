@@ -1,7 +1,5 @@
 """The conformance suite runs on every log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

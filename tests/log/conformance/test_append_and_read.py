@@ -1,7 +1,5 @@
 """Appending and reading: order, timeouts and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 Not on Kafka, because a broker cannot be told to compact.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

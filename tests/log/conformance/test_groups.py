@@ -1,7 +1,5 @@
 """Consumer groups: assignments, rebalances, and committed offsets."""
 
-from __future__ import annotations
-
 from tests.log.conformance.cluster import SECONDS, Cluster, own_id, poll_members_until
 
 from tidelog.log.port import Copies, Log, Member

@@ -1,7 +1,5 @@
 """Describing a log, its topics and groups."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """Positions, start and end offsets, and offsets out of range."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """`scan` reads a partition up to an end offset, past markers, aborted transactions and deleted records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """`newest_records` finds the last record of a partition, even if there are gaps after it."""
 
-from __future__ import annotations
-
 from tests.log.conformance.cluster import SECONDS, Cluster, append, own_id, record, values
 
 from tidelog.log.port import Cleanup, Log, TopicPartition

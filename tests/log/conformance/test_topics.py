@@ -1,7 +1,5 @@
 """Creating topics, and errors for those that are unknown or different."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from dataclasses import replace
 from hashlib import shake_128

@@ -1,7 +1,5 @@
 """Transactions over several topics and partitions, and the fence of a transactional id."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -5,8 +5,6 @@
 It prints `sent` when the brokers have the records, and suspends itself. After SIGCONT it commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Connections to Kafka, and a new topic prefix for each test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Engines in processes of their own, and a queue for each partition."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

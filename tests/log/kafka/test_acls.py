@@ -1,7 +1,5 @@
 """Every role and command works with exactly the ACLs of `deploy/kafka-acls.sh`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

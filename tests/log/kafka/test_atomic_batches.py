@@ -1,7 +1,5 @@
 """Atomic batches over several partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

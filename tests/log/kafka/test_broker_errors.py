@@ -1,7 +1,5 @@
 """Errors of a broker that Tidelog cannot check for in advance."""
 
-from __future__ import annotations
-
 import secrets
 import struct
 

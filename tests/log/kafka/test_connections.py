@@ -1,7 +1,5 @@
 """Connecting to brokers that do not respond, or have just started, and closing connections."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Certificates are renewed, and connections are dropped, while clients run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

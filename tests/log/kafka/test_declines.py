@@ -1,7 +1,5 @@
 """A member of a consumer group that declines partitions."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from tests.providers.waiting import until

@@ -1,7 +1,5 @@
 """Continuing after retention has deleted the last transactions with their markers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Faust apps count events rightly, although each transaction leaves a gap in the offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Group members whose caller's event loop is busy or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

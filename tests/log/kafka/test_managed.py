@@ -1,7 +1,5 @@
 """A broker with the restrictions of a managed service: a policy for topics, and OAuth with extensions."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Observers on Kafka: crashes, rebalances and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

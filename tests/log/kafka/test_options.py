@@ -1,7 +1,5 @@
 """Options of a Kafka cluster: TLS, SASL and replication."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A broker that does not respond: every call ends within its bound."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterator

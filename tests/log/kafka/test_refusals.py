@@ -1,7 +1,5 @@
 """If a broker refuses a request again and again, the error has its answer and the setting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """No role takes a coordinator's refusal for a group without offsets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Transactions while the broker crashes and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

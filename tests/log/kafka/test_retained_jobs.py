@@ -1,7 +1,5 @@
 """Two engines take over partitions with many retained jobs. `make takeover` runs it with 300,000."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """One broker of several goes silent. `make outages` does this to a real cluster, which takes minutes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

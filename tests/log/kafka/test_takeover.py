@@ -1,7 +1,5 @@
 """Taking over a partition while a transaction is open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

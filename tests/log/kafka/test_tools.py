@@ -1,7 +1,5 @@
 """What Kafka's own tools and plain consumers see: offsets of groups, headers, and durations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import orjson

@@ -1,7 +1,5 @@
 """Topics get safe settings, whatever the cluster's defaults, and `doctor` compares them."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from pathlib import Path

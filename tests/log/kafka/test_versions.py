@@ -1,7 +1,5 @@
 """Each supported version of aiokafka works, and any other gets one sentence."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Connections to a `MemoryStore`, with their producers, writers, readers and members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TypeVar

@@ -4,8 +4,6 @@
 holds back readers until its markers are written, and these take offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

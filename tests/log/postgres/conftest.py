@@ -1,7 +1,5 @@
 """A log in a database of its own, for what only the log in Postgres has."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

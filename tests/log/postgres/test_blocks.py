@@ -1,7 +1,5 @@
 """Whatever the cleaner packs, and whenever it dies, readers get the same records at the same offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -3,8 +3,6 @@
 Each partition counts its ids and offsets from the same start, so the bystanders have those that are deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The clock of a role's host, or that of the server, is wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Compaction keeps the newest record of a key, and appends stay together after deletes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import asyncpg

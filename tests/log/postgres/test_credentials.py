@@ -1,7 +1,5 @@
 """Certificates are renewed while clients run. PgBouncer does the TLS, which the embedded server lacks."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A real primary and standby: switchovers, a silent primary, an absent synchronous standby, and a move."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lost connections, a server that crashes, a standby that takes over, and a full disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

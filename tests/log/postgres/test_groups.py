@@ -1,7 +1,5 @@
 """Members that keep copies, on a schema of an earlier release."""
 
-from __future__ import annotations
-
 from tests.log.conformance.cluster import poll_members_until
 
 from tidelog.log.port import Copies, TopicSpec

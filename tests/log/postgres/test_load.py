@@ -1,7 +1,5 @@
 """What the log costs the server: connections, statements, and work that must not grow."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """A group member whose network fails in the middle of a rebalance."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from types import SimpleNamespace

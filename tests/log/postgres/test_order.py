@@ -1,7 +1,5 @@
 """Appends in long transactions. A record gets its offset when it is committed, not when it is inserted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

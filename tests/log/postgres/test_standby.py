@@ -1,7 +1,5 @@
 """While the synchronous standby is away, no append is confirmed, however the server ends the wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

@@ -113,7 +113,9 @@ def _parameters(function):
     """`0` stands for the first positional parameter, and `0=x` says that its keyword is `x`."""
     traits = ["async"] if inspect.iscoroutinefunction(function) else ["!not async"]
     parameters = [
-        each for each in inspect.signature(function).parameters.values() if each.name not in ("self", "cls")
+        each
+        for each in inspect.signature(function, annotation_format=Format.STRING).parameters.values()
+        if each.name not in ("self", "cls")
     ]
     for position, parameter in enumerate(parameters):
         if parameter.kind is parameter.VAR_KEYWORD:

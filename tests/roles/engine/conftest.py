@@ -6,8 +6,6 @@ depends on the log are marked with `on_every_log`. To try out a new log, run all
     TIDELOG_TEST_LOG=kafka python -m pytest tests/roles/engine
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 

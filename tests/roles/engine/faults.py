@@ -1,7 +1,5 @@
 """A log whose appends fail when a test wants it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

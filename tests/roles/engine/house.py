@@ -1,7 +1,5 @@
 """Engines on a log, and a client that sends commands and reads what the engines have written."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """An engine with large jobs: its transactions and its memory stay bounded, and it warns before it is full."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

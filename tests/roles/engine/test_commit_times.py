@@ -1,7 +1,5 @@
 """A command that nobody awaits shares a later transaction, and a pause waits for extra jobs."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Engines keep copies of each other's partitions, so that a takeover reads only what is new."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """An engine that cannot serve a partition leaves it to the others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

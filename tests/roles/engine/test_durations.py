@@ -1,7 +1,5 @@
 """Events that end an attempt say when it started."""
 
-from __future__ import annotations
-
 import pytest
 from tests.roles.engine.house import House
 

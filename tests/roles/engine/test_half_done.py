@@ -1,7 +1,5 @@
 """An engine keeps the options for jobs with recorded steps, and names them in its log."""
 
-from __future__ import annotations
-
 from tests.core.playing import claim, enqueue, lease, report, returned
 
 STEP = {"type": "record_step", "worker_id": "w", "name": "render"}

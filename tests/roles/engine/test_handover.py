@@ -1,7 +1,5 @@
 """A partition with many waiting jobs takes long to restore. The other partitions do not suffer from that."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Input that an engine cannot decide itself: it is forwarded, rejected, or gets an error as the reply."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine that is behind, or was away, reads the log before it lets a lease expire."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

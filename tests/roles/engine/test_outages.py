@@ -1,7 +1,5 @@
 """Engines that lose contact with their log, all together or one alone."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

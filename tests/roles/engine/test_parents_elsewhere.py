@@ -1,7 +1,5 @@
 """Parents in other partitions: engines exchange messages about them in their transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

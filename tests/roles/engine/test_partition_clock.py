@@ -1,7 +1,5 @@
 """The time of a partition after a takeover."""
 
-from __future__ import annotations
-
 from tests.roles.engine.house import Clock
 
 from tidelog.util.clock import PartitionClock

@@ -1,8 +1,6 @@
 """Transactions: the next batch is decided while one is committed, and nothing is lost or repeated if that
 fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 `TIDELOG_RANDOM=slow` tries much more.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Commands whose sender hears nothing still leave a trace."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from tests.core.playing import claim, enqueue, report, success

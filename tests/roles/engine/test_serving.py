@@ -1,7 +1,5 @@
 """An engine decides commands, and writes events, state and replies."""
 
-from __future__ import annotations
-
 import asyncio
 
 import orjson

@@ -3,8 +3,6 @@
 `tests/log/kafka` shows that Kafka behaves like this log in memory.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Ended jobs are in a store on the disk. Engines answer as if they were in memory, whatever happens to it."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Takeovers: after a restart, a failure or a rebalance an engine continues from what is in the log."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

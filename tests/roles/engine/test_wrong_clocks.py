@@ -1,7 +1,5 @@
 """The clock of an engine's host disagrees with that of the log's server."""
 
-from __future__ import annotations
-
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType

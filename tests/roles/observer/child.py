@@ -4,8 +4,6 @@
 the journal, and blocks in the delivery of that sequence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

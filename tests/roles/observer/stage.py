@@ -1,7 +1,5 @@
 """A log to which tests write events, and observers that run beside the test."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Bookmarks share a topic with the dead letters, which each status reads and which is kept forever."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Events are delivered at least once and in order, and committed when they are resolved."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

@@ -1,7 +1,5 @@
 """Kafka deletes the offsets of an observer that was off for a week."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from uuid import uuid4
 

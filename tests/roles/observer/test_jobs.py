@@ -1,7 +1,5 @@
 """`ObserverContext.job`, with events that a real engine wrote."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tracemalloc

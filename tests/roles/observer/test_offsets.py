@@ -1,7 +1,5 @@
 """Where an observer starts, and how its offsets are reset and deleted."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Dead letters are delivered again on request."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.log.conformance.cluster import SECONDS, append, poll_members_until

@@ -1,7 +1,5 @@
 """The lag of observers, for `tidelog observers` and `tidelog doctor`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.providers.waiting import until

@@ -1,7 +1,5 @@
 """Webhooks use HTTPS, are signed, and fail after any response but 2xx."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

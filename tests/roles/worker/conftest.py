@@ -1,7 +1,5 @@
 """An installation in memory with a running engine."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

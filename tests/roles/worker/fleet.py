@@ -3,8 +3,6 @@
 Each command and each reply takes half a round trip. The log confirms an append sooner than that.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Grants as an engine sends them."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 
 from tidelog_events.identity import JobId, Sequence, queue_of

@@ -1,7 +1,5 @@
 """An installation in memory, for tests from end to end: a log, an engine, a client and real workers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Runs a driver without I/O: the test replies as the engines do, and time is a number."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from math import inf
 from typing import Any, Literal, TypeVar

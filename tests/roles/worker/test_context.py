@@ -1,7 +1,5 @@
 """`JobContext`: tags and the stop signal."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Dispatch policies: which queue gets a free slot."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The driver's claims: each free slot is claimed once."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """How the driver stops a worker."""
 
-from __future__ import annotations
-
 import pytest
 from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
 

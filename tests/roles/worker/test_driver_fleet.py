@@ -1,7 +1,5 @@
 """Workers and engines together: no job waits beside a free slot, and none goes to a dead worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from statistics import mean

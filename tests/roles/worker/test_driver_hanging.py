@@ -1,7 +1,5 @@
 """Handlers that do not stop after their timeout: another job gets the slot, up to a limit."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The driver beside an engine that is far behind or away, while the log takes its commands."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The driver's leases: heartbeats, lost leases, cancellations."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The driver's reports: in batches, repeated until an engine confirms them."""
 
-from __future__ import annotations
-
 import logging
 from itertools import count
 

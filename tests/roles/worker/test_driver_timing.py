@@ -1,7 +1,5 @@
 """The driver asks to be called in time, whatever happens. `Simulation.advance` checks that."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 Time is virtual, and a round trip takes 8 ms.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Declared jobs: what a declaration accepts, and how arguments and results become JSON."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A lifespan that fails: at its start, while the worker runs, and at its end."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps

@@ -1,7 +1,5 @@
 """`App(middleware=[...])`: what runs around each attempt, and what it may change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """A worker whose log rejects commands, or does not confirm them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

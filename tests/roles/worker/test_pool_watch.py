@@ -1,7 +1,5 @@
 """A pool that is full of abandoned threads is replaced. Only threads that stay for long count as hanging."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

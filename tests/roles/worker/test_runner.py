@@ -1,7 +1,5 @@
 """The runner: whatever a handler does is the outcome of its attempt, and nothing leaks into the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

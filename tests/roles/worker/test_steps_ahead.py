@@ -1,7 +1,5 @@
 """A handler continues once the log has the record of its step. Real roles, on a log in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A worker from end to end: a real engine, a log in memory, real threads and real time."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

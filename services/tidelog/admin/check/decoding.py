@@ -4,8 +4,6 @@ The messages and paths of pydantic's errors may have values and keys. So a cause
 error, and names that the application's code declares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from inspect import Parameter, Signature
 from typing import Any, Final, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """`check_deploy`: checks an application against an installation, or against the shapes saved from one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing

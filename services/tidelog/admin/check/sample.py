@@ -5,8 +5,6 @@ each type was last enqueued, and only that minute or hour is searched. The other
 types that are still missing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing

@@ -4,8 +4,6 @@ A shape has the name of its JSON type in place of each value. It has the keys th
 declares. Other keys may be data, so they become `*0`, `*1` and so on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any, Final, Literal
 

@@ -4,8 +4,6 @@ Only calls in the handler itself are found, if their name is a literal or begins
 or type is a global or enclosing variable. Nothing else can be known without running the handler.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Whether the jobs of an engine are about to fill its memory or its disk."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health

@@ -1,7 +1,5 @@
 """Why the followers of jobs miss values."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.admin.doctor.findings import Finding, Health

@@ -1,7 +1,5 @@
 """The engines and projectors: which partitions they serve, whether commands are processed, and the clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs the checks concurrently, each with a timeout. The checks of the services and of this host are here."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager

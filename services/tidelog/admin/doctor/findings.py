@@ -1,7 +1,5 @@
 """The context that a check gets, and the findings that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

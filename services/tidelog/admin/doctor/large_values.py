@@ -1,7 +1,5 @@
 """The store of large values: whether this host can use it, and whether it is this installation's alone."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The databases in which applications enqueue jobs: what waits there to be forwarded."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

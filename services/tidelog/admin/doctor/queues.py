@@ -1,7 +1,5 @@
 """The queues: jobs that wait without a worker or unusually long, what fails, and what hangs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

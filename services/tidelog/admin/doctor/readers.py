@@ -1,7 +1,5 @@
 """The readers of the log, and how far they are behind: Postgres, observers, and other consumer groups."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The workers that engines let rest, because they only fail a job type."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health

@@ -1,7 +1,5 @@
 """Other users of Postgres: their locks may stop Tidelog, their snapshots vacuum, and their number both."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

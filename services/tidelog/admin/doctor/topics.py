@@ -1,7 +1,5 @@
 """The topics: their settings and replicas, their growth, and the records that were rejected."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Open transactions. The other checks see only committed records, so they miss all that waits behind one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 

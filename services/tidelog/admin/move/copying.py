@@ -1,7 +1,5 @@
 """Copies partitions from one log to another, and compares what arrived with what was read."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import replace

@@ -5,8 +5,6 @@ some records again. But every transaction ends with the engine's position in `st
 of the next event and the last record of each input.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection
 from contextlib import aclosing

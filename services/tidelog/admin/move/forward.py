@@ -4,8 +4,6 @@ Their commands go to the new log, and the replies come back. So jobs that were r
 reported, and processes can be restarted one after the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The jobs that the tables have and a restored log lacks: finding them, and enqueueing them again."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import nullcontext
 from hashlib import sha256

@@ -5,8 +5,6 @@ engines' state, the input that they have not read, and the offsets of observers.
 log is marked as moved, the engines continue on the old one, and the next attempt continues with the copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Repeats the commands that the tables had and a restored log lacks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final

@@ -4,8 +4,6 @@ The source is only read. Events get offsets without gaps, so an event's offset f
 state is written last: engines refuse a partition that has events but no state.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace

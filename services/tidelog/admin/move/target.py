@@ -10,8 +10,6 @@
 | offsets of observers | only the lock, checked just before: a late commit repeats events, but skips none |
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Follows one job through the topics, with a worker whose result comes too late."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,8 +1,6 @@
 """Writes the past day of a shop into a new installation, and then runs it, to try the dashboard."""
 
 # ruff: noqa: S311  chance, not cryptography
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Runs the demonstration: starts all roles, enqueues jobs, waits for them, and checks what they did."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

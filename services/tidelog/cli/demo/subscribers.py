@@ -1,7 +1,5 @@
 """The consumer groups of the demonstration: an observer that is killed, and on Kafka a plain one."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

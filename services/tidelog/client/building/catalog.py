@@ -4,8 +4,6 @@ A client, a handler and a declared schedule know their application. The outbox a
 catalogs of the process are kept here too.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Builds commands. They are checked before they are sent, by the same code as in the engine."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`Debounce`: one run for a burst of changes (docs/how-to/keys.md#debounces)."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 

@@ -4,8 +4,6 @@ They run once for each call, in the caller's thread, because applications keep t
 thread-local variables too. A call without `await` therefore runs them before it changes to its event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar

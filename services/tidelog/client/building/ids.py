@@ -1,7 +1,5 @@
 """New ids, and the time from which delays count. `tidelog.testing` replaces both."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

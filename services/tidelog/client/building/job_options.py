@@ -1,7 +1,5 @@
 """The options of a job: their types in Python, and their form in commands."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

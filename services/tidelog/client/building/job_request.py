@@ -1,7 +1,5 @@
 """`JobRequest`: what a handler's declaration passes to a client."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

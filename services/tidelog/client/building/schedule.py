@@ -1,7 +1,5 @@
 """`Schedule`: enqueues jobs at the times of a cron expression."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`Workflow`: jobs that wait for each other, started together (docs/how-to/workflows.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple, Unpack

@@ -1,7 +1,5 @@
 """What can be done to all jobs of a list: the actions, their options and their result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence, Set
 from dataclasses import dataclass, replace
 from datetime import timedelta

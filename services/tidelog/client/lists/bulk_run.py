@@ -3,8 +3,6 @@
 Most actions go through the list once. The cancel of jobs that have not ended needs more: see `cancelling.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

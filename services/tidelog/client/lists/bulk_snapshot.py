@@ -4,8 +4,6 @@ It holds no job ids, since there may be millions, but the position of Postgres i
 of the count. A job that matches now, and has not changed since that position, was therefore counted.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Self, TypeAlias

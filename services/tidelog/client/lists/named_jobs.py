@@ -3,8 +3,6 @@
 Each job is treated as if it were named alone, so none is spared. Only their order is that of a list.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What a search for arguments matches. It tests the text of a payload, so numbers of any length are found."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

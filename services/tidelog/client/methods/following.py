@@ -4,8 +4,6 @@ A follower with a cursor also reads an outline of the earlier rows, because they
 withdraws. It reads a page only when its caller asks for more, so nothing piles up for a slow reader.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress

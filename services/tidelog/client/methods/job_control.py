@@ -1,7 +1,5 @@
 """The methods of `Client` for single jobs."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, cast, get_args
 

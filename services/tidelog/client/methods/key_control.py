@@ -1,7 +1,5 @@
 """The methods of `Client` for single concurrency keys."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from msgspec import UNSET, UnsetType

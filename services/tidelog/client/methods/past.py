@@ -1,7 +1,5 @@
 """The methods of `Client` that read the past from the log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The methods of `Client` for queues."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from tidelog.client.building.checking import check_command

@@ -1,7 +1,5 @@
 """The methods of `Client` that wait for the end of a job."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

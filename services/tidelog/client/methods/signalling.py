@@ -1,7 +1,5 @@
 """The methods of `Client` for signals."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Literal, TypeAlias, cast, get_args
 

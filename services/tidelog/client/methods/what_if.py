@@ -1,6 +1,6 @@
 """The method of `Client` that simulates a queue's recorded jobs with other settings."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail at the imports for type checkers
 
 import asyncio
 import threading

@@ -1,7 +1,5 @@
 """Connects a client in the background, so that a web server can start while the log is away."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The results of enqueues, and the order in which jobs that may be parents of each other are sent."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence

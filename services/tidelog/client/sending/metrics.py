@@ -1,7 +1,5 @@
 """Counts enqueues, if the application uses `prometheus_client`. They appear among its own metrics."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

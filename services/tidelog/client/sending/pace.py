@@ -8,8 +8,6 @@ A partition that has been silent for a while may have no engine. It holds nothin
 so its commands wait in the log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, zip_longest

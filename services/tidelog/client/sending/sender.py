@@ -3,8 +3,6 @@
 While an append is in flight the next one fills up, so appends grow with the load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ A job has the context of the span that enqueued it, and its attempts are childre
 shows a request, the jobs that it has enqueued, and the jobs that these have started.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache

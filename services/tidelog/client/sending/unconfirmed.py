@@ -1,7 +1,5 @@
 """Tracks the enqueues that have returned before their replies (docs/adr/0024-the-log-confirms.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ The two sides talk only in messages, even within a partition. `Decision.emit` se
 end of a job, so no way of ending can leave the other side waiting.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What operators do to jobs (docs/how-to/cancel-and-requeue.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import Final
 

@@ -3,8 +3,6 @@
 A new job is Cancelled if it can never run, AwaitingParent if it has to wait, and otherwise Scheduled.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tidelog.core.decision import Decision

@@ -4,8 +4,6 @@ Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fire
 at once, so claims also skip overdue jobs.
 """
 
-from __future__ import annotations
-
 from tidelog.core.decision import Decision
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.state.cold import AnyJob

@@ -5,8 +5,6 @@ removed when one of these workers declares others, and none that declares this o
 rolling deploy the schedules of both versions exist, and an application without workers keeps all that it has.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules

@@ -10,8 +10,6 @@ A job with an order key is AwaitingParent unless it is the first in its line. It
 released as soon as it becomes the first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter

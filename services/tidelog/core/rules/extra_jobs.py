@@ -5,8 +5,6 @@ outcomes that fewer than `max_jobs` earlier ones are still leased. So when the t
 shows that all leased jobs of a claim beyond the first `max_jobs` have never started.
 """
 
-from __future__ import annotations
-
 from tidelog.core.decision import Decision
 from tidelog.core.rules.outcome import release_unstarted
 from tidelog.core.state.queue import ClaimKey, Queue

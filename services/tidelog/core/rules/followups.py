@@ -4,8 +4,6 @@ Follow-ups for other partitions are sent there as messages. Their enqueue is nev
 parent can be the job that has succeeded.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The pause, limit, rate and weight of one concurrency key (docs/how-to/tenants.md#controls-for-one-key)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Checks, renews and expires leases (docs/how-to/workers.md)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Applies the outcomes that workers report (docs/protocol/commands.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, assert_never

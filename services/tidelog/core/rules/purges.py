@@ -4,8 +4,6 @@ A job that was kept for a repair first asks its `Keeper`, which may have failed 
 While a question to another partition is open, the job has no timer. A takeover asks again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

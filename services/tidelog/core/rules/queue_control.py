@@ -1,7 +1,5 @@
 """Pauses of queues (docs/how-to/queues.md). `queue_limits.py` has their limits."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules

@@ -6,8 +6,6 @@ only explains it, except that it sets the queue's retention time. A queue that n
 for never has that event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ One decision handles all ticks that a schedule has missed. This is fast after an
 are counted without computing each one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain, count

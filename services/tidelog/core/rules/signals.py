@@ -1,7 +1,5 @@
 """Signals: a job waits until an event outside Tidelog lets it run (docs/how-to/dependencies.md)."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

@@ -4,8 +4,6 @@ A sleep, a signal and a timeout are steps too. The value of a name is recorded o
 whichever comes first wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice

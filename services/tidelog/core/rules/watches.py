@@ -4,8 +4,6 @@ Watches are only in memory, and the oldest make room for new ones. A client whos
 again, and also asks Postgres.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules

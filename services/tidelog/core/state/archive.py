@@ -7,8 +7,6 @@ jobs leave the table altogether. Both kinds are loaded again on demand. No decis
 Jobs are evicted only between decisions, so a whole job stays the same object throughout a decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter

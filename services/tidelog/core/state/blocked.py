@@ -4,8 +4,6 @@ They wait here in claim order, so no claim passes over them again, and a resume 
 Queues with turns keep such jobs in their lanes instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from heapq import heappop, heappush

@@ -9,8 +9,6 @@ The guarantee: the entries, plus the events from `DirtyJobs.first_event` on, giv
 transaction stores that sequence. It assumes that a deferred event carries all that it changes in the entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from operator import attrgetter
 from typing import Final, TypeVar

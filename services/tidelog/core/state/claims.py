@@ -3,8 +3,6 @@
 Nothing here is stored, so it does not survive a takeover.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ These classes are never encoded. They have the names and the tag of a job's entr
 them directly, and skips the payload and the steps. An empty collection is None, which takes no memory.
 """
 
-from __future__ import annotations
-
 from sys import intern
 from typing import Final, TypeAlias
 

@@ -20,8 +20,6 @@ far as the evidence:
 At the end of each rest the worker gets one job, and the next rest is twice as long. A success ends all that.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias

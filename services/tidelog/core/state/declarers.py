@@ -4,8 +4,6 @@ Silence is counted in the declarations of other workers, and not in seconds. So 
 outage of the log or of the engine, or while the application has no workers at all.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

@@ -5,8 +5,6 @@ To add another kind, add it to `GATES` and write the rule that opens it. The rul
 finds no other closed gate. A job with an order key has none of these gates (`rules/dependencies.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Protocol, TypeAlias
 

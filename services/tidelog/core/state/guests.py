@@ -5,8 +5,6 @@ would shut out its own child. So one child of each leased caller is a *guest*, f
 hold.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

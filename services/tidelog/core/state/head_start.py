@@ -8,8 +8,6 @@ that the log is quick. A late one proves little, since the worker may have been 
 a claim that did not wait and found no job, does a worker send its watch at once, whatever its slots.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final

@@ -4,8 +4,6 @@ The journal is a part of the job's entry, so it is archived, restored and purged
 deferred (`checkpoint.py`), so recording a step does not write the earlier ones again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 A key takes memory only while it has controls of its own, or a token bucket that is not full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 

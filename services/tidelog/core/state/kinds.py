@@ -4,8 +4,6 @@ Most queues give every job to every worker, so the claim order is not split by j
 that a claim must pass over is *set aside* with the others of its kind, and no claim passes over it again.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 

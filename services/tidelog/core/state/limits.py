@@ -1,7 +1,5 @@
 """What the limits of a queue allow: an exact token bucket, and the demand (docs/how-to/queues.md)."""
 
-from __future__ import annotations
-
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.limits import Rate
 from tidelog_events.wire import Message

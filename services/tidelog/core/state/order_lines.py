@@ -1,7 +1,5 @@
 """The lines of the jobs that have an order key (docs/how-to/order-and-deadlines.md#order-keys)."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ remote dependents and parked claims.
 No part refers back to the state. Engines exempt it from garbage collection, so a cycle would never be freed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from itertools import islice

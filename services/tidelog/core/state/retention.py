@@ -5,8 +5,6 @@ and may drop it. So a job whose time is longer than the engine's also gets a *pr
 no real job, which both releases honour (docs/adr/0025).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The schedules of a partition: when they are due, and how many of their jobs have not ended."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -7,8 +7,6 @@ Unlike `Declarers`, this follows the declared values and not the workers. So a r
 workers that each live only a few seconds neither pile up nor keep an old declaration alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

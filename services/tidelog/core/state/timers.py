@@ -1,7 +1,5 @@
 """Timers for leases, parked claims, queues and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, Generic, TypeVar

@@ -17,8 +17,6 @@ saves up no such credit, and joins at the time of the clock. Its first start mov
 of such keys would always come first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The question about a period, and its answers (docs/how-to/history.md#the-past-from-the-log)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidelog.util.formatting import plural

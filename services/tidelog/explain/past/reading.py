@@ -1,7 +1,5 @@
 """Reads a period from the log into a worksheet. It takes no lock, and reads one partition at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, TypeAlias

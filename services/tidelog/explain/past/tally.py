@@ -4,8 +4,6 @@ It decodes only the fields that it needs, which is several times faster than dec
 payload, output or traceback is ever decoded, so none can reach an answer or a temporary file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta

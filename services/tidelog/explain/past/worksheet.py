@@ -8,8 +8,6 @@ The answer grows in that file too. Each table is stored in the order in which it
 to sort, and none blocks the event loop for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterable, Sequence

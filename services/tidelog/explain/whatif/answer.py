@@ -1,7 +1,5 @@
 """The answer to a what-if: the waits as they were, and as they would have been."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from heapq import nlargest

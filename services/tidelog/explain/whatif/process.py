@@ -6,8 +6,6 @@ The child gets only plain values, since settings may hold the application's func
 needs for Kafka it writes a line, and the parent answers with a line. Its answer follows an empty line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle

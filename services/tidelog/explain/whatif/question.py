@@ -1,7 +1,5 @@
 """The settings that a what-if tries, and the period that it tries them on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidelog_events.commands import (

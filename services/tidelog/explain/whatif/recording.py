@@ -1,7 +1,5 @@
 """What a queue did in a period, read from the log: arrivals, attempts and settings, but no payloads."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing

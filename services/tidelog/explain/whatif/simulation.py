@@ -1,7 +1,5 @@
 """Runs a recording through the core on virtual time. One simulated worker has the slots of all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, merge

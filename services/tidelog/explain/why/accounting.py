@@ -3,8 +3,6 @@
 Each microsecond is booked once, on the first `TimeKind` that applies. So the parts always add up.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The answer to "why is this job not running?": one or more reasons, the most important first."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Reads from Postgres and the log what is needed to explain a job: why it waits, and where its time went."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """What `why` says about calls: the children of a job, its caller, and a cycle through them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tidelog.explain.why.answer import Reason, ReasonCode

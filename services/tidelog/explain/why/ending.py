@@ -1,7 +1,5 @@
 """How a job ended, and what can still be done with it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.explain.repairs import JobRepair, Repairs

@@ -1,7 +1,5 @@
 """Why a job is AwaitingParent: its parents, its signal, the members of its batch, or its order key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tidelog.explain.why.answer import Reason, ReasonCode

@@ -1,7 +1,5 @@
 """What holds a due job back. `why`, `doctor` and the dashboard all ask this module, so they agree."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 

@@ -1,7 +1,5 @@
 """The reasons from a job's concurrency key: its own controls, or the queue's limits for each key."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tidelog.explain.why.answer import Reason, ReasonCode

@@ -1,7 +1,5 @@
 """The reasons why a job is not running, from a snapshot. Pure: the same snapshot gives the same sentences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

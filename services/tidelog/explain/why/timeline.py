@@ -1,7 +1,5 @@
 """The answer to "why was it late?": where the time of a job went."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """What `why` says about the inside of a handler: its waits, and the steps that it retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The state of one attempt of a durable handler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

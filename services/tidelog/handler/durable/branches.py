@@ -1,7 +1,5 @@
 """The tree of a durable handler: a branch awaits an operation, or a fork that has further branches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Coroutine, Iterator, Sequence

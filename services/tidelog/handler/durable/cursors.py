@@ -4,8 +4,6 @@ The engine stores one value. While a step has a cursor, that value is an object 
 `tidelog.cursors`. It has the cursors by the names of their steps, and that of the job under the empty name.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from typing import Final, cast

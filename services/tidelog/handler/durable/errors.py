@@ -1,7 +1,5 @@
 """The exceptions of steps, waits and calls."""
 
-from __future__ import annotations
-
 from tidelog.handler.failure import GiveUp
 from tidelog_events.errors import TidelogError
 from tidelog_events.states import JobState

@@ -10,8 +10,6 @@ the next ordinary command, and its reply then confirms the whole chain:
 In any other case the chain is sent again with replies, which tell what the attempt has missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

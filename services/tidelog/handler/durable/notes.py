@@ -1,7 +1,5 @@
 """Collects the notes of an attempt until a record, a heartbeat or a suspension takes them along."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Any, Final

@@ -10,8 +10,6 @@ Here they become records of today, so that the job keeps its branch. Only the at
 record keeps its position, and nothing is written. Where the branch is not certain, the job must not go on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """The operations that a branch can await. Their state comes from the job's records, and survives a crash."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from contextvars import copy_context
 from typing import Any, Final

@@ -4,8 +4,6 @@ A step may run again only if the handler has done nothing because of its failure
 succeed after it has undone its work.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidelog.handler.durable.operations import StrictOperation

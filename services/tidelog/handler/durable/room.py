@@ -5,8 +5,6 @@ replay needs such records. They stay for operators until the job is short of roo
 step needs only one place, which holds its newest failure until it holds its value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from operator import attrgetter
 from typing import Final

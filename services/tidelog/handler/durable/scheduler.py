@@ -12,8 +12,6 @@ An attempt learns of signals and of the ends of waits and calls only from replie
 step keeps it running beside such a rival in a race.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """What `StrictContext` does: it checks who asks, and hands each operation to the scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

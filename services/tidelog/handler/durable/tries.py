@@ -1,7 +1,5 @@
 """A step that retries itself. Each failed try is recorded, so its policy holds across attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Collection

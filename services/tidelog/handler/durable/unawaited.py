@@ -1,7 +1,5 @@
 """Knows which of the coroutines that a strict context has returned were never awaited."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 from weakref import ref

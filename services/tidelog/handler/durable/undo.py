@@ -1,7 +1,5 @@
 """`ctx.on_cancel`: records an undo, and runs the undos of a cancelled job (docs/how-to/undo.md)."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace

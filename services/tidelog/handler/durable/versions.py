@@ -1,7 +1,5 @@
 """Compares the version of a handler with the steps of a job, for the worker and for `tidelog check`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from typing import Final

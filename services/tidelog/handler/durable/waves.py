@@ -11,8 +11,6 @@ order. Three rules make a wave equal to the same records sent one by one:
 A record that is the only work of its attempt may go ahead instead: see `lead.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

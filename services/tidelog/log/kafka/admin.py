@@ -1,7 +1,5 @@
 """Topics and consumer groups of a cluster: creating, describing and deleting them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Assigns the partitions of a consumer group so that a rebalance moves as few as possible."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

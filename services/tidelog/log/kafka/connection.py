@@ -1,7 +1,5 @@
 """Connecting to the brokers and disconnecting, within bounded times. aiokafka alone may wait forever."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

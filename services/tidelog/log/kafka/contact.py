@@ -1,7 +1,5 @@
 """Notices when a member has lost contact with its consumer group, which aiokafka does not tell."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The log on Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

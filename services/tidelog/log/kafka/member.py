@@ -1,7 +1,5 @@
 """Membership in a consumer group: assigned partitions and committed offsets. It fetches no records."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

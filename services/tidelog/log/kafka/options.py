@@ -1,7 +1,5 @@
 """Options of a Kafka cluster: security and replication. This module does not need aiokafka."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

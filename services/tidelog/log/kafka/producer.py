@@ -1,7 +1,5 @@
 """Appending without a transaction. The writer uses its batches of records and its error messages, too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence

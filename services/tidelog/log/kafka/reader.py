@@ -1,7 +1,5 @@
 """Reading partitions from given offsets, and looking up offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ aiokafka repeats a request after a retriable answer, without a limit. Its caller
 looks like a network fault. So the client remembers the last answer.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from aiokafka import errors

@@ -1,7 +1,5 @@
 """Remembers why new connections fail. aiokafka retries them, so its callers only see a timeout."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Tells the operator that a quota of the cluster slows this process down."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """A TLS context that follows its files, for clients that keep one context for their whole life."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from pathlib import Path

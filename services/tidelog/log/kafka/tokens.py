@@ -1,7 +1,5 @@
 """Tokens for SASL OAUTHBEARER, from a function of the application."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """Kafka's topic settings: which ones new topics get, and how to read them from existing topics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypedDict
 

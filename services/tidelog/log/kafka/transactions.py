@@ -5,8 +5,6 @@ the last stable offset is still below the high watermark of some seconds ago. Th
 only with `Read` on the topic, and its transactional id and its start only with `Describe` on that id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The versions of aiokafka that work. The extra `kafka` has the same bounds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.log.kafka.options import WrongKafkaOptions

@@ -1,7 +1,5 @@
 """Appending in transactions, under the fence of a transactional id."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

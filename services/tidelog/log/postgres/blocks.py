@@ -11,8 +11,6 @@ own blocks have none. The library offers no way to turn on Zstandard's own check
 Every later release must read this format.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import zlib

@@ -6,8 +6,6 @@ then rewrites the blocks that have older records of these keys.
 The server's clock dates the records. A record is old only if both that clock and this host's say so.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Consumer groups in Postgres: a row for each member, which expires without heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

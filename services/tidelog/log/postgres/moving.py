@@ -3,8 +3,6 @@
 Until `leave` has committed, this log is the valid one: if the command dies before, engines continue here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ Each record keeps its offset, because the engines' state, the tables and the obs
 import is one transaction, so it may be killed and repeated. The file is only read.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 import time

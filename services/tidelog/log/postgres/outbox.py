@@ -3,8 +3,6 @@
 `schema/functions.sql` describes the function that applications call. Projectors forward what is committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

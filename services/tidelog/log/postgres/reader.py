@@ -1,7 +1,5 @@
 """Reads the log in Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from bisect import bisect_left

@@ -5,8 +5,6 @@ see either the old rows or the new ones, and a process may die at any moment. Th
 rows still have the records that were read, so any number of cleaners may work at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import compress
 from typing import Final, NamedTuple, TypeAlias

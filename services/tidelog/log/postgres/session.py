@@ -5,8 +5,6 @@ load there are others. Notifications are not part of the transaction of an appen
 to the database wait for each other's commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -10,8 +10,6 @@ cannot roll back, so it sends a warning and reports success (`SyncRepWaitForLSN`
 - `pg_terminate_backend` and a shutdown also close the connection, which has the same effect.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 

@@ -1,7 +1,5 @@
 """The topics of the log in Postgres. They are cached, because partitions and cleanup never change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Parsed JSON takes up to 50 times the memory of its text. So only one command is 
 its text shows that it is small enough.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The contract's commands as operations of the API, mostly from `operations.py`, and the erasure of keys."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """What all operations of the API share: permissions, parameters, bodies, responses and their description."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar, get_type_hints

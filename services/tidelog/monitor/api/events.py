@@ -1,7 +1,5 @@
 """The events of the log as server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

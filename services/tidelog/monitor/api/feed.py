@@ -5,8 +5,6 @@ keeps the newest events in memory. Streams that are further behind take turns wi
 they have caught up. So a slow client delays nobody, and misses nothing that the log still has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left

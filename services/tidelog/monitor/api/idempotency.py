@@ -4,8 +4,6 @@ Engines recognise a repeated request by the ids of its jobs, and need nothing fr
 does not respond, jobs are enqueued without this check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

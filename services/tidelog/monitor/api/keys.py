@@ -1,7 +1,5 @@
 """The operations that list concurrency keys, and change the controls of one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Lists of jobs, queues, schedules, failures, workflows and changes, and statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime

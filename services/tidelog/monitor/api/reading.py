@@ -1,7 +1,5 @@
 """What the API shows of single jobs, and of queues, schedules, workers, observers and the installation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated

@@ -12,8 +12,6 @@
 The macro `action` of `macros.html` writes this. The next page shows the result, and the state after it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Who changed what?"""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tidelog.monitor.rendering.page import Page, Variables, page

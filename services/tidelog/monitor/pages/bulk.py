@@ -8,8 +8,6 @@ A response may get lost, and a reload repeats the first request. So the totals c
 the effect of every request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Can the monitor's application decode the stored jobs? The operation of the API, and the page."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from fastapi import Request

@@ -1,7 +1,5 @@
 """Failures in groups: what is broken, since when, and is it one cause or many?"""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.monitor.rendering.page import Page, Variables, page

@@ -1,7 +1,5 @@
 """One job: what happened to it, and what comes next?"""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """Lists of jobs, with their filters and tabs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

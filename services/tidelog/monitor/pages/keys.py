@@ -1,7 +1,5 @@
 """The concurrency keys on the page of a queue, and the forms that change the controls of one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """The front page: is anything wrong right now?"""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The forms that change the limits of a queue. Each stores what was typed, or refuses it with the cause."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.responses import Response

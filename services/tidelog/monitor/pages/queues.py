@@ -1,7 +1,5 @@
 """Queues: is each one keeping up?"""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.admin.limit_texts import limit_texts

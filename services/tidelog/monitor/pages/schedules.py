@@ -1,7 +1,5 @@
 """Schedules: did it run last night?"""
 
-from __future__ import annotations
-
 from tidelog.client.building.checking import check_schedule_id
 from tidelog.monitor.api.reading import next_runs
 from tidelog.monitor.pages.job_list import with_arguments

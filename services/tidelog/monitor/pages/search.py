@@ -1,7 +1,5 @@
 """The search field."""
 
-from __future__ import annotations
-
 from starlette.responses import RedirectResponse, Response
 
 from tidelog.monitor.rendering.page import Page, Variables, page

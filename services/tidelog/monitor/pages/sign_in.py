@@ -1,7 +1,5 @@
 """Signing in, with a token or a link, and signing out."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The form that sends a signal to a job. Only the first signal counts, so its payload is checked before."""
 
-from __future__ import annotations
-
 from inspect import formatannotation
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Is Tidelog itself healthy?"""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from tidelog.admin.doctor.findings import Health

@@ -1,7 +1,5 @@
 """What will run next?"""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 

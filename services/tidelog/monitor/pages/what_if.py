@@ -1,7 +1,5 @@
 """What if a queue had other limits or slots? The operation of the API, and its part of the queue's page."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 from fastapi import Query, Request

@@ -1,7 +1,5 @@
 """Workers: who does the work, and who has disappeared?"""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, WorkerStatus

@@ -1,7 +1,5 @@
 """Workflows: how far are they, and where did they break?"""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """The geometry of charts. Templates draw it as SVG, which stretches to the width of the page."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ horizontal *lane* that is free of nodes. All long lines of a parent share one la
 does not depend on their length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

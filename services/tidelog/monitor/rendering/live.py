@@ -3,8 +3,6 @@
 A page that several people look at is rendered once for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """How pages are declared and rendered. The docstring of the package has an example."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

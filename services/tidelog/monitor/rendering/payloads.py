@@ -3,8 +3,6 @@
 Both work on the JSON text, so numbers stay as they were written.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Lays out the operations of a job: their bars on one time axis, and which rows a long job leaves out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby

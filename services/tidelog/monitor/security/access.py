@@ -4,8 +4,6 @@ A grant is a string such as `view requeue cancel:mail,billing-*`: scopes with sp
 all queues or for some. The scopes that create jobs can also name job types: `enqueue:send-*@mail`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -3,8 +3,6 @@
 Each running monitor has a small file beside the access file. Where it may not write, the options are needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from glob import escape

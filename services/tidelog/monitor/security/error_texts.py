@@ -4,8 +4,6 @@ Workers redact errors before they store them. Earlier releases and workers in ot
 monitor redacts again. Pages and lists pass whole results through here, so that a new column cannot forget it.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields, is_dataclass, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """The middleware that checks each request's host, user, CSRF token and size, and adds security headers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Signed assertions: a proxy in front of the monitor sends a JWT with the name of its user."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 Each limit is checked before anything is parsed, so a refusal costs the same however large the request is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Reads the headers that proxies in front of the monitor add."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tidelog.monitor.problems import Problem

@@ -5,8 +5,6 @@ ended sessions, for all monitors and across restarts. While Postgres does not re
 sessions that it has found valid before: its users need the dashboard most during an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

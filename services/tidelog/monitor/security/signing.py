@@ -3,8 +3,6 @@
 Every monitor with the same secret accepts them. Only links that were used are stored, in Postgres.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """Leaves out what a user may not see: payloads and outputs without `sensitive`, and jobs of other queues."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 

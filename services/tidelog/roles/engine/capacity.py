@@ -1,7 +1,5 @@
 """What the partitions of an engine share: the memory of the process, and the disk of the stores."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -7,8 +7,6 @@ not do that, because it stands still while a laptop sleeps.
 Postgres tells its time. Kafka does not, but it refuses a transaction with a timestamp that is too far ahead.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ The consumer group says which partitions these are (`log/standbys.py`). Copies g
 partitions: `cpu_share.py` shares the CPU with them, and `reserve.py` the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

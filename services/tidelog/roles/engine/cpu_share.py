@@ -4,8 +4,6 @@ Threads do the work of takeovers and copies. But after each of its system calls,
 for the interpreter lock, and the wait grows with the number of busy threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect

@@ -1,7 +1,5 @@
 """The folder `TIDELOG_STORE`: which stores it has, how large they are, and how much room is left."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

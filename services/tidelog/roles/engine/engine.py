@@ -1,7 +1,5 @@
 """An engine: serves the partitions that its consumer group assigns to it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Decides the input of a partition: commands of clients, and messages of other partitions."""
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ the time and then asks where `commands` ends. Once it has decided all commands b
 that ended by the noted time expire. docs/adr/0022-leases-follow-the-log.md has the reasons.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tidelog.core.state.partition import PartitionState

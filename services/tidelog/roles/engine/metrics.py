@@ -1,7 +1,5 @@
 """The metrics of an engine: what it has committed, and its state at the moment."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, OrderedDict, defaultdict

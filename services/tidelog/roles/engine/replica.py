@@ -5,8 +5,6 @@ since its checkpoint. Otherwise it is read again from the start. Every part is w
 an interrupted read continues where it was. A long read asks the log to keep the tombstones meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Keeps a reserve of disk space for an engine's own partitions: copies exist only while it is free."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path

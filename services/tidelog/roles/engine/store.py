@@ -16,8 +16,6 @@ Keys, where D is the digest of a job id:
 | `@` | the `StoreCheckpoint` |
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

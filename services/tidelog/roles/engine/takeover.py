@@ -3,8 +3,6 @@
 The store on the local disk has what this host has served or copied. Only later entries are read from the log.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Keeps the bookmark of a running observer up to date."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Delivers events to an observer's handler, with retries, and writes a dead letter after the last one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

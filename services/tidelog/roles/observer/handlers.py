@@ -5,8 +5,6 @@ its timeout is abandoned: it keeps its loop or thread, and the next handler gets
 Only the application's loop, which an observer may ask to share, is never replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

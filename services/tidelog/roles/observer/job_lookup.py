@@ -6,8 +6,6 @@ their events, in one search. From then on each event is applied to them. A job t
 has is rebuilt when it is asked for. `KnownJobs` bounds the memory of these jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """The records that an observer or a sink remembers: the last used ones in memory, the others in a file."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterator, MutableMapping

@@ -5,8 +5,6 @@ the owner of a partition commits an offset, when all events before it are resolv
 at least once, whenever a process crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

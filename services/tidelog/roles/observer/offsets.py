@@ -1,7 +1,5 @@
 """The committed offsets of an observer: where it starts the first time, and how to reset or delete them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final, Literal

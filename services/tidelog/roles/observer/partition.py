@@ -1,7 +1,5 @@
 """Delivers the events of one partition to an observer, one after the other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

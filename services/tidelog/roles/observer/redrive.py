@@ -5,8 +5,6 @@ before it are resolved: delivered, or written again as a new letter after the re
 offset to the topic of the letters, where it does not expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Collects events for a moment before they are written, so that a short job is one insert and no update."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tidelog.util.clock import unless_stopped

@@ -7,8 +7,6 @@ A batch that meets a lock continues in the background while its partition is pau
 batch waits for its lock. The others try again and again, so that they do not occupy all connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """`tidelog rebuild`: rebuilds the tables in Postgres from the engines' state and the events in the log."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Turns records of the transitions topic into entries of a batch, and rejects those that are invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, TypeAlias

@@ -4,8 +4,6 @@ It runs in projectors, because they need Postgres anyway. A batch that was appen
 again. Engines recognize its commands as repeats, so each job exists once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads the engines' state of a partition for a rebuild, with its jobs on disk instead of in memory."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, closing

@@ -4,8 +4,6 @@ It uses the worker's own connection to the log. A command that is lost only dela
 round, so nothing is repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

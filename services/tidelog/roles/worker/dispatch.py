@@ -1,7 +1,5 @@
 """Which queue gets a free slot when several have due jobs: strict order, or in proportion to weights."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

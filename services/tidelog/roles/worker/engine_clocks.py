@@ -1,7 +1,5 @@
 """The time of the engines that serve a worker's queues, as the worker estimates it from its grants."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from math import inf

@@ -1,7 +1,5 @@
 """Runs the lifespan of an application around a worker (docs/how-to/handlers.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

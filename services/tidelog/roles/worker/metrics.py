@@ -1,7 +1,5 @@
 """The metrics of a worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Tells the engines of the workers on this host that have died (docs/how-to/workers.md#dead-processes)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidelog.log.port import NewRecord, Producer

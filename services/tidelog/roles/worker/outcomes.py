@@ -3,8 +3,6 @@
 Rows are not validated: outputs are encoded JSON, and strings are already sanitized.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from contextlib import suppress

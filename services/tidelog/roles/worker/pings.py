@@ -4,8 +4,6 @@ Every reply is an answer, so only an idle worker has to ask. It sends a heartbea
 changes nothing, and which the engines of all releases answer on any partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -5,8 +5,6 @@ that too, since only this ends the declarations of an earlier version. It waits 
 under an engine of 0.11.0, which refuses the command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping

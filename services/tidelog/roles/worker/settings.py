@@ -1,7 +1,5 @@
 """The settings of a worker, and the limits at which it retires so that a new process replaces it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta

@@ -6,8 +6,6 @@ A call into C may hold the interpreter lock until it returns: a regular expressi
 on huge numbers. No other thread runs in that time, so no heartbeat is sent (docs/adr/0009).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Finds bytes that a hint such as `Base64Bytes` has taken for base64. pydantic skips what is not base64."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode, urlsafe_b64decode
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping

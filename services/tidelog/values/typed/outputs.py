@@ -1,7 +1,5 @@
 """Restores the output of a job by the return type of its handler."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

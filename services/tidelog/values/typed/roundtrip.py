@@ -4,8 +4,6 @@
 nothing about classes without `__eq__`. Messages name places and types, never values, which may be secret.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, time

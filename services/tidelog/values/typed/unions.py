@@ -1,7 +1,5 @@
 """Finds a union whose class the JSON of an output leaves open, at any depth of the output's type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass

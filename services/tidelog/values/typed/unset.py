@@ -5,8 +5,6 @@ pydantic's own `exclude_unset` leaves out too much: the reader would call a fact
 miss what was appended to a default list, and lack the `Literal` that tells the classes of a union apart.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal, cast, get_args, get_origin

@@ -1,7 +1,5 @@
 """With `calls`, chunks stay full and spare the service, despite limits, outages and bad items."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """One call of a handler serves many jobs, and each job ends as it would have alone."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Chunks in a real worker: stops, lost leases, crashes and too few slots."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

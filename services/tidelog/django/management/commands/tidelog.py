@@ -1,7 +1,5 @@
 """`manage.py tidelog …`: all commands of `tidelog`, with the project's settings and application."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Changes record batches as bytes. Brokers accept header names that are not UTF-8, which stop aiokafka."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

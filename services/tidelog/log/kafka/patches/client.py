@@ -15,8 +15,6 @@ each broker, and Kafka answers the requests of a connection in order. So a fetch
 for all that the reader wants from that broker, and other requests take a second connection meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

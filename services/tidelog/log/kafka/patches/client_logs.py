@@ -4,8 +4,6 @@ During an outage it logs each failed request, many times a second. Tidelog retri
 if that does not help. The application's own clients of aiokafka log as they always do.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

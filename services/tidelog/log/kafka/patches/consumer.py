@@ -1,7 +1,5 @@
 """What Tidelog changes in aiokafka's consumer."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 # mypy: disable-error-code="misc, no-any-unimported"
 # aiokafka has no types, so these classes derive from `Any`.
 
-from __future__ import annotations
-
 import struct
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping, Sequence

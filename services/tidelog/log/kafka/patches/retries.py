@@ -4,8 +4,6 @@ aiokafka knows only some of the errors that pass by themselves. After any other,
 So such an error is replaced with one after which aiokafka looks for the leader or the coordinator again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiokafka.errors import for_code

@@ -1,7 +1,5 @@
 """How many more jobs a source may enqueue, since engines keep waiting jobs in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

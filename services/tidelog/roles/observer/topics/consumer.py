@@ -1,7 +1,5 @@
 """What a source and a sink have in common: a consumer group that knows where to start, and never gives up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """An operator's commands for sources and sinks: replay records, and skip an output."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING

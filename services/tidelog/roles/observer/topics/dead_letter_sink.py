@@ -4,8 +4,6 @@ The jobs are skipped before the transaction that has their letters and the offse
 the skips are repeated without effect, and the letters are written once.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, aclosing
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The metrics of a source or a sink. Lag and notes are those of its group, so all processes agree on them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Turns a source's record into an enqueue, and the end of a job into records. The harness does the same."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b

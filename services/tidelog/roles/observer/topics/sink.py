@@ -8,8 +8,6 @@ The member that has partition 0 reads all partitions, and the others stand by. O
 queue has one partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import abstractmethod

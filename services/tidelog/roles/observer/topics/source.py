@@ -5,8 +5,6 @@ is read again is a `Duplicate`. Each process sends the records of a partition in
 the jobs are created in that order, even if a process that has lost the partition still sends some.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

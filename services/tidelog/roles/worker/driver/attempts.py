@@ -4,8 +4,6 @@ Handles cancellations, timeouts, lost leases and handlers that do not stop. An a
 not reported, since the job may run elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import assert_never

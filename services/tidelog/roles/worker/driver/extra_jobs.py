@@ -6,8 +6,6 @@ which jobs may have started, and a crash charges and repeats no more jobs than t
 `core/rules/extra_jobs.py` relies on that.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

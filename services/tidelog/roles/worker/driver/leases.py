@@ -13,8 +13,6 @@ A heartbeat counts as soon as one of two things has happened:
   engine reads, so the pump first checks where the log's address leads.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Reports outcomes to the engines: in batches for each partition, repeated until they are confirmed."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 `claims.py` explains claims, long polls and watches, and decides which of them a queue gets.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ open, and no long poll is sent while they run. If a suspect cannot afford anothe
 claims nothing for a moment.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -5,8 +5,6 @@ never waits for the store, which could change who wins a race, and memory holds 
 The file has envelopes if the application encrypts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

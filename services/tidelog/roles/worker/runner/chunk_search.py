@@ -1,7 +1,5 @@
 """Decides which calls follow a call that has raised, to tell bad items from a refusal or an outage."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain

@@ -7,8 +7,6 @@ A chunk needs a *permit* for its calls, as from a semaphore, and keeps it until 
 handler has as many permits as its option `calls` says, or any number without that option.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import defaultdict, deque

@@ -4,8 +4,6 @@
 `Endings` and the contract's rules for reports, so change them together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Where the handler of an attempt runs, and the state of that run."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterable

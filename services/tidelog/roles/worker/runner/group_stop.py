@@ -3,8 +3,6 @@
 systemd and Ctrl-C signal all processes at once. A signal concerns the whole process, so this state is global.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -4,8 +4,6 @@ A timeout cancels the `await` of `asyncio.to_thread`, but not its thread. Once s
 every job that needs it times out too, even if it only resolves a host name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

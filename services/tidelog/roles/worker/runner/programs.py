@@ -8,8 +8,6 @@ A program in a session of its own is meant to outlive its parent, and survives. 
 Only Linux shows the descendants of a program, and the children that were not recorded.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

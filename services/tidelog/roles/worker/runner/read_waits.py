@@ -1,7 +1,5 @@
 """While a handler waits for the tables or for an engine, its worker stops the timeout, and shows a read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

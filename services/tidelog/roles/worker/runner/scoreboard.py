@@ -3,8 +3,6 @@
 While a handler holds the interpreter lock, the worker can tell nothing. So each entry precedes its work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

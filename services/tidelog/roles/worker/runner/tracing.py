@@ -1,7 +1,5 @@
 """OpenTelemetry spans for attempts and for failed steps. An attempt continues the trace of its enqueue."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ bounded, since no job may fail for its values. Rows that are left when their att
 learn of that from a tag, or from the next attempt, whose first row names a step without a `FINISH`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
