@@ -22,6 +22,7 @@ import psutil
 import pytest
 from _pytest.threadexception import collect_thread_exception
 from _pytest.unraisableexception import collect_unraisable
+from anyio._backends._asyncio import _threadpool
 
 _OWNER = "TESTS_PROCESS_OWNER"
 """Processes inherit this variable, which shows their owner even after their parent has ended."""
@@ -112,6 +113,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_collection_finish() -> None:
     gc.set_threshold(10_000)
+    _threadpool.max_idle_time = 0.02  # a test would wait ten seconds for the idle threads of a web route
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
