@@ -266,7 +266,7 @@ def test_no_flipped_bit_gives_other_records() -> None:
         with suppress(DamagedBlock):
             flipped = (int.from_bytes(block) ^ 1 << bit).to_bytes(len(block))
             assert unpack(flipped, 4) == unpack(block, 4)
-    # This is how 0.3.0 reads it.
+    # This is how the releases up to 0.12.0 read it.
     assert msgspec.msgpack.decode(cramjam.zstd.decompress(block))[2] == [[k, v, []] for k, v, _ in contents]
 
 

@@ -5,8 +5,8 @@ A block is one Zstandard frame of MessagePack: `[steps, pauses, contents]`. Each
 consecutive. `pauses` has the same for the times, and begins with the distance from the time of the block's
 row; it is empty if all records have that time. So a block can be encoded before it has ids or offsets.
 
-A skippable frame comes first, with the size of the MessagePack and a CRC-32. Release 0.3.0 skips it, and its
-own blocks have none. The library offers no way to turn on Zstandard's own checksum.
+A skippable frame comes first, with the size of the MessagePack and a CRC-32. The blocks of release 0.3.0
+have none.
 
 Every later release must read this format.
 """
@@ -15,11 +15,11 @@ import json
 import struct
 import zlib
 from collections.abc import Sequence
-from contextlib import suppress
+from compression import zstd
+from io import BytesIO
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-import cramjam
 import msgspec
 
 from tidelog.log.port import LogError
@@ -97,7 +97,7 @@ def unpack(block: bytes, last_offset: int, appended_at: int = 0) -> Unpacked:
     """Decode a block or an outline, with the offset and the time of its row. Raises `DamagedBlock`."""
     try:
         steps, pauses, contents = _decode(_decompress(block))
-    except (cramjam.DecompressionError, ValueError, msgspec.DecodeError) as error:
+    except (zstd.ZstdError, EOFError, ValueError, msgspec.DecodeError) as error:
         raise DamagedBlock(
             f"The block of the log that ends at offset {last_offset} is damaged ({error}). Restore the"
             " database from a backup."
@@ -112,23 +112,17 @@ def unpack(block: bytes, last_offset: int, appended_at: int = 0) -> Unpacked:
 
 
 def _compress(data: bytes) -> bytes:
-    checked = _NUMBER.pack(len(data)) + bytes(cramjam.zstd.compress(data, _LEVEL))
+    checked = _NUMBER.pack(len(data)) + zstd.compress(data, _LEVEL)
     return _SKIPPABLE + _NUMBER.pack(zlib.crc32(checked)) + checked
 
 
-def _decompress(block: bytes) -> memoryview:
+def _decompress(block: bytes) -> bytes:
     if not block.startswith(_SKIPPABLE):
-        # Try small buffers first, because allocating a large buffer is slow.
-        for usual in (BLOCK_BYTES // 8, 2 * BLOCK_BYTES, 8 * BLOCK_BYTES):
-            with suppress(cramjam.DecompressionError):
-                return _decompress_at_most(block, usual)
-        return _decompress_at_most(block, _UNCHECKED_BYTES)
+        with zstd.ZstdFile(BytesIO(block)) as measured:
+            if measured.seek(_UNCHECKED_BYTES + 1) > _UNCHECKED_BYTES:
+                raise ValueError("too large")
+        return zstd.decompress(block)
     checksum, checked = block[8:12], memoryview(block)[12:]
-    if len(checked) < _NUMBER.size or checksum != _NUMBER.pack(zlib.crc32(checked)):
+    if checksum != _NUMBER.pack(zlib.crc32(checked)):
         raise ValueError("wrong checksum")
-    return _decompress_at_most(block, *_NUMBER.unpack_from(checked))
-
-
-def _decompress_at_most(block: bytes, size: int) -> memoryview:
-    buffer = bytearray(size)
-    return memoryview(buffer)[: cramjam.zstd.decompress_into(block, buffer)]
+    return zstd.decompress(checked[_NUMBER.size :])
