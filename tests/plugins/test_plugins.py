@@ -142,8 +142,8 @@ def test_fixtures_decide_which_tests_need_a_server_and_no_test_hides_its_needs(r
 def test_without_a_broker_the_end_says_how_many_tests_were_skipped_and_what_to_install(run):
     output = run(NEEDS, ["needs", "services"], "-m", "system", "-pxdist.plugin", "-n1", "--one-broker")
     advice, summary = output.splitlines()[-2:]
-    assert advice.startswith("2 Kafka tests were skipped. There is no Java 17 or later on the PATH.")
-    assert re.search("install Java 17 or later with Maven.*A local Docker engine", advice)
+    assert advice.startswith("2 Kafka tests were skipped. There is no Java 25 or later on the PATH.")
+    assert re.search("install Java 25 or later with Maven.*A local Docker engine", advice)
     assert "= 2 skipped in" in summary
 
 

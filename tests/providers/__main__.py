@@ -35,7 +35,7 @@ def _from_conda_forge(name: str, package: str) -> None:
 
 
 _INSTALLERS: dict[str, Callable[[], None]] = {
-    "java": partial(install, "default-jre-headless"),
+    "java": partial(_from_conda_forge, "java", "openjdk"),
     "mvn": partial(install, "maven"),
     **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "postgresql")},
     "ip": partial(install, "iproute2"),

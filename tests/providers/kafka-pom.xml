@@ -7,7 +7,7 @@
   <artifactId>test-broker</artifactId>
   <version>1</version>
   <properties>
-    <kafka.version>4.1.1</kafka.version>
+    <kafka.version>4.4.0</kafka.version>
   </properties>
   <dependencies>
     <dependency>

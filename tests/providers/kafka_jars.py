@@ -9,16 +9,17 @@ from functools import cache
 from pathlib import Path
 
 from tests.providers.packages import CACHE, CommandFailed, alone, run
-from tests.providers.programs import Missing
+from tests.providers.programs import BIN, Missing
 
-VERSION = "4.1.1"
-JAVA_AT_LEAST = 17
+VERSION = "4.4.0"
+JAVA_AT_LEAST = 25
 _CACHE = CACHE / "kafka"
 _MAVEN_SECONDS = 600
 
 WAYS = (
-    f"For a Kafka broker, install Java {JAVA_AT_LEAST} or later with Maven (as root on Debian: "
-    'make programs ARGS="java mvn"). A local Docker engine runs the broker too, but not the tools of Kafka.'
+    f"For a Kafka broker, install Java {JAVA_AT_LEAST} or later with Maven (as root on Debian with "
+    'micromamba: make programs ARGS="java mvn"). A local Docker engine runs the broker too, but not the '
+    "tools of Kafka."
 )
 
 
@@ -69,16 +70,17 @@ def _resolve(pom: Path) -> Path:
 
 def java() -> str:
     """The path of a recent enough Java. Raises `NoBroker`."""
-    if _java_version() < JAVA_AT_LEAST:
-        raise KafkaMissing(f"There is no Java {JAVA_AT_LEAST} or later on the PATH.")
-    return "java"
+    for candidate in ("java", str(BIN / "java")):
+        if _java_version(candidate) >= JAVA_AT_LEAST:
+            return candidate
+    raise KafkaMissing(f"There is no Java {JAVA_AT_LEAST} or later on the PATH.")
 
 
 @cache
-def _java_version() -> int:
+def _java_version(program: str) -> int:
     """The major version; 0 if it does not run."""
-    if shutil.which("java") is None:
+    if shutil.which(program) is None:
         return 0
-    output = subprocess.run(["java", "-version"], capture_output=True, text=True, check=False).stderr
+    output = subprocess.run([program, "-version"], capture_output=True, text=True, check=False).stderr
     found = re.search(r'version "(?:1\.)?(\d+)', output)
     return int(found[1]) if found else 0

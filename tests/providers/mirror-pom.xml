@@ -6,7 +6,7 @@
   <artifactId>test-mirror</artifactId>
   <version>1</version>
   <properties>
-    <kafka.version>4.1.1</kafka.version>
+    <kafka.version>4.4.0</kafka.version>
   </properties>
   <dependencies>
     <dependency>
