@@ -19,10 +19,25 @@ def run(*command, **options):
     return subprocess.run(command, capture_output=True, text=True, timeout=120, **options)
 
 
+def required(lines, minor):
+    """The requirements that apply on Python 3.`minor`, without their versions."""
+    return {
+        "+".join([each.name, *each.extras])
+        for each in map(Requirement, lines)
+        if each.marker is None or each.marker.evaluate({"python_version": f"3.{minor}"})
+    }
+
+
 def test_only_supported_pythons_require_rocksdict():
-    [marker] = [each.marker for each in map(Requirement, PROJECT["dependencies"]) if each.name == "rocksdict"]
-    assert marker.evaluate({"python_version": f"3.{NEWEST}"})
-    assert not marker.evaluate({"python_version": f"3.{NEWEST + 1}"})
+    assert "rocksdict" in required(PROJECT["dependencies"], NEWEST)
+    assert "rocksdict" not in required(PROJECT["dependencies"], NEWEST + 1)
+
+
+def test_on_a_later_python_pip_misses_rocksdict_for_the_embedded_server_before_it_builds_orjson():
+    extras = PROJECT["optional-dependencies"]
+    assert "rocksdict" in required(extras["embedded"], NEWEST + 1)
+    assert {"orjson", "tidelog+orjson"} & required(PROJECT["dependencies"], NEWEST + 1) == {"tidelog+orjson"}
+    assert "orjson" in required(extras["orjson"], NEWEST + 1) & required(PROJECT["dependencies"], NEWEST)
 
 
 @pytest.mark.parametrize("command", ["engine", "demo"])

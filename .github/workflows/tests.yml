@@ -28,15 +28,15 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container: # `make programs` needs root on Debian
-      image: python:${{ matrix.python }}-bookworm
+      image: python:${{ matrix.python }}-trixie
       options: &options --init --cap-add SYS_ADMIN # a test creates a PID namespace
     steps: &steps
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # earlier releases come from the history
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - if: startsWith(matrix.target, 'test') || matrix.target == 'newest'
@@ -55,6 +55,6 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: python:3.14-bookworm
+      image: python:3.14-trixie
       options: *options
     steps: *steps
