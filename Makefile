@@ -37,16 +37,15 @@ check: $(READY) ## Lint, formatting, types and the import contracts
 	$(WHEN_IDLE) $(BIN)/mypy
 	$(BIN)/lint-imports
 
-lowest: $(READY) ## Install the lowest versions that pyproject.toml allows and try them, and run the main path on Postgres 14
+lowest: $(READY) ## Install the lowest versions that pyproject.toml allows and try them, and run the main path on Postgres 15
 	@scripts/check-lowest $(VENV) .cache/lowest
 
 django: $(READY) ## Test with Django 5.2, and install into new projects; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-newest: $(READY) ## Run the main path with asyncio's eager tasks, and the time limits on Postgres 18
+newest: $(READY) ## Run the main path with asyncio's eager tasks
 	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and main_path" $(ARGS)
 	@$(PYTEST) -n $(PROCESSES) --eager-tasks -m "not long and not system" tests/client tests/roles/worker tests/roles/observer tests/util $(ARGS)
-	@PGSERVER_POSTGRES_VERSION=18 $(PYTEST) tests/postgres/test_time_limits.py $(ARGS) # 16 has no transaction_timeout
 
 examples: $(READY) ## Run the examples of the last release's README, tutorial and guides against this tree; ARGS="-k retries"
 	@$(BIN)/python -m tests.releases.examples $(ARGS)

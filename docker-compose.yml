@@ -29,7 +29,7 @@ x-tidelog: &tidelog
 
 services:
   kafka:
-    image: apache/kafka:4.1.1
+    image: apache/kafka:4.4.0
     environment:
       KAFKA_NODE_ID: "1"
       KAFKA_PROCESS_ROLES: broker,controller
@@ -64,7 +64,7 @@ services:
     stop_grace_period: 30s
 
   postgres:
-    image: postgres:17
+    build: deploy/postgres # Postgres 18, which also opens a volume of version 17
     environment:
       POSTGRES_USER: ${EXAMPLE_DATABASE:-shop}
       POSTGRES_PASSWORD: ${EXAMPLE_DATABASE:-shop}
@@ -72,7 +72,7 @@ services:
     ports:
       - "127.0.0.1:15432:5432"
     volumes:
-      - postgres:/var/lib/postgresql/data
+      - postgres:/var/lib/postgresql
     healthcheck:
       # Over TCP: while it creates the database, the image runs a temporary server on the socket alone.
       test: ["CMD", "pg_isready", "--host", "127.0.0.1", "--username", "${EXAMPLE_DATABASE:-shop}"]

@@ -55,7 +55,7 @@ _LOCK_SECONDS: Final = 1.2
 _PAUSE_SECONDS: Final = 60
 """The longest pause before a migration tries again."""
 _PATIENCE_SECONDS: Final = 3_600
-MIN_SERVER_MAJOR: Final = 14
+MIN_SERVER_MAJOR: Final = 15
 _MIGRATION_SECONDS: Final = 3_600.0
 """Timeout of a migration, and of waiting for another process. Indexing a long history takes minutes."""
 _DROPPED: Final = frozenset(
@@ -246,7 +246,7 @@ async def find_version(connection: Connection, schema: Schema) -> StoredVersion:
     """The version of a schema in the database, even if this release does not support it.
 
     Raises:
-        ProjectionRefused: the server is older than Postgres 14, or its encoding is not UTF-8.
+        ProjectionRefused: the server is older than Postgres 15, or its encoding is not UTF-8.
     """
     _check_server(connection)
     return await read_version(connection, schema.name)

@@ -57,7 +57,7 @@ SELECT bool_or(relrowsecurity) FROM pg_class WHERE relnamespace = to_regnamespac
 """
 # Gives the new tables the readers of the old tables, in place of those from default privileges. The new views
 # get no readers, because a view reads with its owner's rights and so bypasses row security. Members of
-# `pg_read_all_data` need no grant, so from Postgres 15 on the views also get `security_invoker`.
+# `pg_read_all_data` need no grant, so the views also get `security_invoker`.
 _SAME_READERS: Final = f"""
 WITH grants AS (
     SELECT new.oid::regclass AS copy, new.relkind, c.oid = new.oid AS is_new, privilege_type,
@@ -78,7 +78,6 @@ WHERE nspname = '{SCHEMA}' AND privilege_type = 'USAGE'
 UNION
 SELECT 4, format('ALTER VIEW %s SET (security_invoker)', oid::regclass) FROM pg_class
 WHERE relnamespace = to_regnamespace('{NEW_SCHEMA}') AND relkind = 'v'
-    AND current_setting('server_version_num')::int >= 150000
 ORDER BY 1
 """
 _COLUMNS: Final = f"""

@@ -93,7 +93,7 @@ def from_compose(*files: Path) -> dict[str, Container]:
     """The services that run Tidelog's image."""
     found = {}
     for name, service in compose(*files)["services"].items():
-        if service["image"].startswith("tidelog"):
+        if service.get("image", "").startswith("tidelog"):
             mounts = {each["target"]: each["source"] for each in service.get("volumes", ())}
             app = mounts.pop("/app", None)
             found[name] = Container(

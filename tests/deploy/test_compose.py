@@ -3,16 +3,20 @@
 import json
 import re
 import shlex
+import subprocess
 import tomllib
 
 import pytest
 from tests.deploy.containers import DEPLOY, KAFKA, POSTGRES_ONLY, SECONDS, Host, compose, from_compose
 from tests.packaging.tools import BUILD_FILES, ROOT, run
+from tests.providers import kafka_jars
+from tests.providers.postgres import embedded_programs
 from tests.providers.waiting import wait_until
 
 from tidelog.roles.worker.settings import WorkerSettings
 
 DOCKERFILE = DEPLOY / "Dockerfile"
+POSTGRES = DEPLOY / "postgres"
 ROLES = {"engine", "projector", "worker", "observer", "monitor"}
 
 
@@ -24,11 +28,11 @@ def services(request, docker_compose):  # noqa: ARG001
 @pytest.fixture(scope="module")
 def ours(services):
     """The services that run Tidelog's image."""
-    return {name: service for name, service in services.items() if service["image"] == "tidelog:local"}
+    return {name: service for name, service in services.items() if service.get("image") == "tidelog:local"}
 
 
 def test_the_images_pass_their_linter() -> None:
-    run("hadolint", str(DOCKERFILE), str(DEPLOY / "example/Dockerfile"))
+    run("hadolint", str(DOCKERFILE), str(DEPLOY / "example/Dockerfile"), str(POSTGRES / "Dockerfile"))
 
 
 def test_the_image_runs_tidelog_below_an_init_and_not_as_root() -> None:
@@ -45,7 +49,12 @@ def test_the_image_runs_tidelog_below_an_init_and_not_as_root() -> None:
 def test_the_image_has_all_extras_except_the_embedded_server() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     (extras,) = re.findall(r"'\.\[(.*)\]'", DOCKERFILE.read_text(encoding="utf-8"))
-    assert set(extras.split(",")) == project["optional-dependencies"].keys() - {"dev", "docs", "embedded"}
+    assert set(extras.split(",")) == project["optional-dependencies"].keys() - {
+        "dev",
+        "docs",
+        "embedded",
+        "orjson",
+    }
 
 
 @pytest.mark.usefixtures("docker_compose")
@@ -65,14 +74,35 @@ def test_a_variable_opens_the_database_of_the_first_release() -> None:
 
 
 def test_servers_have_versions_and_volumes_and_all_ports_are_local(services, ours) -> None:
-    data = {"postgres": "/var/lib/postgresql/data"}
+    data = {"postgres": "/var/lib/postgresql"}
     if "kafka" in services:
         data["kafka"] = services["kafka"]["environment"]["KAFKA_LOG_DIRS"]
+        assert services["kafka"]["image"] == f"apache/kafka:{kafka_jars.VERSION}"
     assert services.keys() - ours.keys() == data.keys()
+    assert services["postgres"]["build"]["context"] == str(POSTGRES)
+    assert "\nFROM postgres:18\n" in (POSTGRES / "Dockerfile").read_text(encoding="utf-8")
     for name, folder in data.items():
-        assert re.fullmatch(r"[a-z/]+:\d[\d.]*", services[name]["image"])
         assert [(each["source"], each["target"]) for each in services[name]["volumes"]] == [(name, folder)]
     assert {port["host_ip"] for each in services.values() for port in each.get("ports", ())} == {"127.0.0.1"}
+
+
+@pytest.mark.parametrize(("stored", "major", "folder"), [(None, 18, "volume/18/docker"), (16, 16, "volume")])
+def test_a_volume_gets_the_postgres_that_can_open_it(tmp_path, stored, major, folder) -> None:
+    """The embedded package has the programs of version 16, so that version takes the place of 17."""
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    if stored:
+        (volume / "PG_VERSION").write_text(f"{stored}\n")
+    (tmp_path / "16").symlink_to(embedded_programs(16).parent)
+    (tmp_path / "docker-entrypoint.sh").write_text('#!/bin/sh\necho "$PGDATA"\nexec "$@"\n')
+    (tmp_path / "docker-entrypoint.sh").chmod(0o700)
+    script = (POSTGRES / "start.sh").read_text(encoding="utf-8")
+    script = script.replace("/var/lib/postgresql", str(volume)).replace("/usr/lib/postgresql", str(tmp_path))
+    of_image = {"PATH": f"{tmp_path}:{embedded_programs()}", "PGDATA": str(volume / "18/docker")}
+    command = ["/bin/sh", "-c", script, "start.sh", "postgres", "--version"]
+    data, version = subprocess.check_output(command, env=of_image, text=True).splitlines()
+    assert data == str(tmp_path / folder)
+    assert version.startswith(f"postgres (PostgreSQL) {major}.")
 
 
 @pytest.mark.usefixtures("docker_compose")

@@ -131,7 +131,7 @@ async def test_closing_the_log_waits_for_a_running_append(log: PostgresLog, post
 
 
 async def test_appends_do_not_call_functions_of_other_roles(log: PostgresLog) -> None:
-    """In Postgres 14, every role may create them. One with the exact types wins over a built-in one."""
+    """Some databases let every role create them. One with the exact types wins over a built-in one."""
     await log.create_topics([TopicSpec(TP.topic, 1)])
     for name in ("isempty(int8multirange)", "cardinality(integer[])", "nextval(text)", "currval(text)"):
         await log.session.fetch(f"CREATE FUNCTION public.{name} RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'")
