@@ -59,6 +59,9 @@ class ServerAccount:
         everybody = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
         if folder.stat().st_mode & everybody == everybody:
             return True
+        # A process under another account is a full fork, which slows a large application for a while.
+        if _is_opened_by_acl(folder, self._user.pw_uid):
+            return True
         check = subprocess.run(  # noqa: S603
             ["/bin/sh", "-c", 'test -x "$1"', "sh", folder],
             user=self._user.pw_uid,
@@ -78,6 +81,17 @@ class ServerAccount:
             raise OSError(errno.ENOTSUP, "its file system has no ACLs")
         os.chown(folder, -1, group)
         folder.chmod(mode | stat.S_IXGRP)
+
+
+def _is_opened_by_acl(folder: Path, user_id: int) -> bool:
+    """Whether the user's own entry in the ACL lets it pass. That entry does not apply to the owner."""
+    if not hasattr(os, "getxattr") or folder.stat().st_uid == user_id:
+        return False
+    try:
+        entries = _read_acl(folder)
+    except OSError:
+        return False
+    return bool(entries.get((_USER, user_id), 0) & entries.get((_MASK, _NO_ID), 0) & _PASS)
 
 
 def _add_to_acl(folder: Path, user_id: int) -> bool:

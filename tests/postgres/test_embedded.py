@@ -367,3 +367,11 @@ async def test_a_cancelled_start_or_stop_leaves_no_server(monkeypatch, folder: P
     with pytest.raises(asyncio.CancelledError):
         await task
     assert not (folder / "data" / "postmaster.pid").exists()
+
+
+@only_root
+def test_a_running_server_is_used_without_a_child_process(folder: Path) -> None:
+    """A child with another account is a full fork, which is slow in a large application."""
+    with other_process(folder / "postgres"), pytest.MonkeyPatch.context() as patched:
+        patched.setattr(subprocess, "Popen", lambda words, **_: pytest.fail(f"It has started {words}."))
+        EmbeddedPostgres.start_blocking(folder / "postgres").stop_blocking()
