@@ -142,6 +142,14 @@ def test_django_shows_its_transactions_and_whether_its_tests_run():
     assert "Ran 3 tests" in done.stderr
 
 
+@covers("_check", "_configure")
+def test_a_pool_of_psycopg_keeps_its_callbacks():
+    from psycopg_pool import ConnectionPool
+
+    pool = ConnectionPool(open=False, check=print, configure=repr)
+    assert (pool._check, pool._configure) == (print, repr)  # noqa: SLF001
+
+
 @covers("_return_value")
 def test_a_result_of_a_django_task_has_a_field_for_its_value():
     from tidelog.django.task_api import TaskResult

@@ -54,6 +54,30 @@ class Tests(TestCase):
 
 raise SystemExit(DiscoverRunner(interactive=False).run_tests(["__main__"]))
 """
+BESIDE_SENTRY = """\
+import threading
+from concurrent.futures import ThreadPoolExecutor
+import django, sentry_sdk
+from django.conf import settings
+from django.db import connections
+from tidelog.handler.django_connections import own_connections
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
+django.setup()
+sentry_sdk.init()
+used = []
+
+def connect():
+    connections["default"].ensure_connection()
+    used.append(connections["default"])
+
+with own_connections():
+    thread = threading.Thread(target=connect)
+    thread.start()
+    thread.join()
+    ThreadPoolExecutor().submit(connect).result()
+assert [each.connection for each in used] == [None, None]
+"""
 
 
 @pytest.fixture
@@ -160,6 +184,60 @@ def test_an_async_handler_has_a_thread_only_while_it_needs_one(client):
     for _ in range(5):
         run(client, "async")
     wait_until(lambda: run(client, "count-threads").output_value <= before)
+
+
+def assert_pool_has_its_connection(client):
+    run(client, "session", alias="pooled", user="task")
+
+
+@pytest.mark.parametrize("wire_name", ["start", "start-async"])
+@pytest.mark.parametrize(
+    "how",
+    ["thread", "own executor", "shared executor", "thread and executor", "to_thread", "not thread-sensitive"],
+)
+def test_a_thread_that_a_handler_uses_returns_its_connection(shop, client, wire_name, how):
+    marker = f"{wire_name} {how}"
+    run(client, wire_name, how=how, marker=marker)
+    wait_until((shop.folder / marker).exists)
+    assert_pool_has_its_connection(client)
+
+
+@pytest.mark.parametrize("place", ["", "-in-step", "-in-chunk", "-in-observer"])
+def test_a_task_that_outlives_its_attempt_has_one_session_and_returns_it(shop, client, place):
+    wire_name = f"leave-task{place}"
+    run(client, wire_name, marker=wire_name)
+    (shop.folder / f"{wire_name}-go").touch()
+    wait_until((shop.folder / wire_name).exists)
+    assert_pool_has_its_connection(client)
+
+
+@pytest.mark.slow
+def test_sentry_may_wrap_the_same_methods_of_threads(tmp_path):
+    subprocess.run([sys.executable, "-c", BESIDE_SENTRY], cwd=tmp_path, timeout=2 * SECONDS, check=True)
+
+
+def test_the_connection_of_an_executors_initializer_stays_open(client):
+    assert run(client, "use-initializer").output_value == ["acme", "acme"]
+
+
+@pytest.mark.parametrize(("alias", "role"), [("pooled", "none"), ("prepared", "pg_monitor")])
+@pytest.mark.parametrize(("first", "second"), [("task", "task"), ("task", "request"), ("request", "task")])
+def test_a_pool_passes_on_the_projects_settings_and_no_other_state(client, alias, role, first, second):
+    process, *new = run(client, "session", alias=alias, user="task").output_value
+    assert new == [role, "Asia/Tokyo", "1min", '"$user", public', "off", None, 0, 0, 0, 0]
+    run(client, "session", alias=alias, user=first, changes=True)
+    assert run(client, "session", alias=alias, user=second).output_value == [process, *new]
+
+
+def test_an_idle_connection_of_a_pool_holds_no_lock_of_a_task(client, database):
+    run(client, "leave-transaction")
+    assert database.execute("SELECT pg_try_advisory_lock(1)").fetchone() == (True,)
+
+
+def test_a_pool_replaces_a_connection_that_cannot_be_reset(client, database):
+    process = run(client, "session", alias="pooled", user="request").output_value[0]
+    database.execute("SELECT pg_terminate_backend(%s, 10000)", [process])
+    assert run(client, "session", alias="pooled", user="task").output_value[0] != process
 
 
 def test_the_harness_leaves_the_transaction_of_a_test_case_alone(shop):

@@ -2,8 +2,9 @@
 
 Django keeps a connection for each thread, and threads outlive jobs. Closing the connection is not enough,
 because its wrapper remembers open `atomic` blocks, and backends keep a tenant's schema there. So the
-wrapper is dropped too, whatever `CONN_MAX_AGE` says. Nothing here imports Django: it only acts if the
-application has.
+wrapper is dropped too, whatever `CONN_MAX_AGE` says. Django's pool never gets back a connection that nobody
+closes, so the same applies to the work that an attempt starts: threads, calls in executors, and tasks that
+outlive it. Nothing here imports Django: it only acts if the application has.
 """
 
 import asyncio
@@ -14,11 +15,16 @@ import sys
 import threading
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from concurrent import futures
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, Token
-from typing import Any, Final, Self, TypeVar
+from contextvars import Context, ContextVar
+from functools import cache, partial
+from types import MethodType
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
+from tidelog.handler.django_pools import in_attempt, isolate_sessions
 from tidelog.util.transactions import atomic_blocks
 
 T = TypeVar("T")
@@ -44,21 +50,22 @@ def connections_in_atomic() -> list[Any]:
 
 
 @contextmanager
-def own_connections() -> Iterator[None]:
-    """Surround a plain handler, and close the connections that it has opened. Raises as `ending_atomic`."""
-    of_test = _opened() if in_harness.get() else []
-    _drop_connections(keep=of_test)
+def own_connections(*, keep: Collection[Any] = ()) -> Iterator[None]:
+    """Surround a plain function, and close this thread's connections. Raises as `ending_atomic`."""
+    if in_harness.get():
+        keep = _opened()
+    _drop_connections(keep=keep)
     try:
-        with ending_atomic(), _AttemptThread() as thread:  # for a handler that calls `asyncio.run`
+        with ending_atomic(), _attempt_thread() as thread:  # for a handler that calls `asyncio.run`
             try:
                 yield
             except BaseException as error:
                 thread.end(error)
                 raise
-            if (ended := thread.end(None)) is not None:
-                _refuse_return_inside_atomic(ended.result())
+            if (used := thread.end(None)) is not None:
+                _refuse_return_inside_atomic(used.ended.result())
     finally:
-        _drop_connections(keep=of_test)
+        _drop_connections(keep=keep)
 
 
 @contextmanager
@@ -85,7 +92,7 @@ async def await_with_own_connections(handler: Awaitable[T]) -> T:
     Raises:
         RuntimeError: the handler has returned inside `atomic`.
     """
-    with _AttemptThread() as thread:
+    with _attempt_thread() as thread:
         try:
             value = await handler
         except GeneratorExit as error:  # the garbage collector allows no wait
@@ -98,42 +105,138 @@ async def await_with_own_connections(handler: Awaitable[T]) -> T:
     return value
 
 
-class _AttemptThread(Executor):
-    """Within its block, it runs the calls of `sync_to_async`. The first call starts the thread."""
-
-    _pool: ThreadPoolExecutor | None = None
-    _token: Token[Any] | None = None
-    _cancelling: threading.Thread | None = None
-
-    def __enter__(self) -> Self:
-        if not in_harness.get():
-            asgiref = sys.modules["asgiref.sync"]
-            # `async with` would join the context of a request or another attempt that this one has inherited.
-            context = self._context = asgiref.ThreadSensitiveContext()
-            asgiref.SyncToAsync.context_to_thread_executor[context] = self
-            self._token = asgiref.SyncToAsync.thread_sensitive_context.set(context)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._token is not None:
+@contextmanager
+def _attempt_thread() -> Iterator[_AttemptThread]:
+    """Mark a block as the work of an attempt, and give its calls of `sync_to_async` a thread."""
+    thread = _AttemptThread()
+    if in_harness.get():
+        yield thread
+        return
+    _follow_started_work()
+    isolate_sessions(_connections())
+    asgiref = sys.modules["asgiref.sync"]
+    # `async with` would join the context of a request or another attempt that this one has inherited.
+    context = asgiref.ThreadSensitiveContext()
+    asgiref.SyncToAsync.context_to_thread_executor[context] = thread
+    tokens = [asgiref.SyncToAsync.thread_sensitive_context.set(context), in_attempt.set(True)]
+    try:
+        yield thread
+    finally:
+        for token in tokens:
             with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-                self._token.var.reset(self._token)
+                token.var.reset(token)
+
+
+@cache
+def _follow_started_work() -> None:
+    """Give own connections to each thread that an attempt starts, and to each call that it submits to a pool.
+
+    Only a thread itself can find its connections, and Python has no hook for the end of a thread or a call.
+    So this function wraps the two methods. `asyncio.to_thread` and `run_in_executor` use the second one.
+    """
+    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+
+    def start_thread(thread: threading.Thread) -> None:
+        if in_attempt.get():
+            run = own_connections()(thread.run)
+            # It stays a method, because Sentry wraps it too.
+            vars(thread)["run"] = MethodType(lambda _: run(), thread)
+        start(thread)
+
+    def submit_call(
+        pool: ThreadPoolExecutor, function: Callable[..., T], /, *args: Any, **kwargs: Any
+    ) -> Future[T]:
+        if in_attempt.get() and not isinstance(pool, futures.InterpreterPoolExecutor):
+            return submit(pool, _call_in_shared_thread, partial(function, *args, **kwargs))
+        return submit(pool, function, *args, **kwargs)
+
+    threading.Thread.start = start_thread  # type: ignore[method-assign,assignment]
+    ThreadPoolExecutor.submit = submit_call  # type: ignore[method-assign,assignment]
+
+
+def _call_in_shared_thread(function: Callable[[], T]) -> T:
+    """The wrappers that the thread already has stay, since an initializer may have set them up."""
+    wrappers = _opened()
+    unconnected = [each for each in wrappers if each.connection is None and not each.allow_thread_sharing]
+    try:
+        with own_connections(keep=wrappers):
+            return function()
+    finally:
+        for wrapper in unconnected:
+            _close(wrapper)
+
+
+class _AttemptThread(Executor):
+    """Runs the calls of `sync_to_async` for an attempt. The first call starts a thread.
+
+    An asyncio task may outlive the attempt, as the other branches of a failed `gather` do. Its next call
+    starts another thread, which ends with the last of the tasks that have used it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # the tasks of a plain handler may be on any event loop
+        self._thread: _ConnectionThread | None = None
+        self._has_ended = False
+        self._late_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        if self._pool is None:
-            self._wrappers: list[Any] = []
-            self._pool = ThreadPoolExecutor(1, initializer=self._note_connections)
-        self._last_call = self._pool.submit(function, *args, **kwargs)
+        with self._lock:
+            if self._has_ended and (task := asyncio.current_task()) and task not in self._late_tasks:
+                self._late_tasks.add(task)
+                task.add_done_callback(self._on_late_task_end)
+            if self._thread is None:
+                self._thread = _ConnectionThread()
+            return self._thread.call(partial(function, *args, **kwargs))
+
+    def end(self, error: BaseException | None) -> _ConnectionThread | None:
+        """Let the thread clean up and end, and return it. None without a thread."""
+        with self._lock:
+            self._has_ended = True
+            thread, self._thread = self._thread, None
+        if thread is not None:
+            thread.end(error)
+        return thread
+
+    async def wait_for_end(self, error: BaseException | None) -> list[str]:
+        """As `end`. A cancellation of this wait cancels the thread's query, and the wait continues."""
+        if (thread := self.end(error)) is None:
+            return []
+        waiting = asyncio.wrap_future(thread.ended)
+        try:
+            return await asyncio.shield(waiting)
+        except asyncio.CancelledError:
+            thread.cancel_query()
+            await asyncio.shield(waiting)
+            raise
+
+    def _on_late_task_end(self, task: asyncio.Task[Any]) -> None:
+        with self._lock:
+            self._late_tasks.discard(task)
+            if not self._late_tasks:
+                self.end(None)
+
+
+class _ConnectionThread:
+    """A thread that closes its connections at its end.
+
+    Attributes:
+        ended: after `end`, the aliases of the databases whose `atomic` blocks were left open.
+    """
+
+    def __init__(self) -> None:
+        self._wrappers: list[Any] = []
+        self._pool = ThreadPoolExecutor(1, initializer=self._note_connections)
+        self._cancelling: threading.Thread | None = None
+
+    def call(self, function: Callable[[], T]) -> Future[T]:
+        """Call a function after the earlier ones, with the same connections."""
+        self._last_call = self._submit(function)
         return self._last_call
 
-    def end(self, error: BaseException | None) -> Future[list[str]] | None:
-        """Let the thread clean up and end. After an error, its query is cancelled. None without a thread."""
-        if self._token is not None:
-            del sys.modules["asgiref.sync"].SyncToAsync.context_to_thread_executor[self._context]
-        if self._pool is None:
-            return None
+    def end(self, error: BaseException | None) -> None:
+        """Clean up after the last call. After an error, its query is cancelled."""
         if error is not None:
-            self._cancel_query()
+            self.cancel_query()
 
         def clean_up() -> list[str]:
             if self._cancelling is not None:  # or it might hit the next user of a pooled connection
@@ -144,27 +247,20 @@ class _AttemptThread(Executor):
                 _drop_connections(keep=())
 
         try:
-            return self._pool.submit(clean_up)
+            self.ended = self._submit(clean_up)
         finally:
             self._pool.shutdown(wait=False)
 
-    async def wait_for_end(self, error: BaseException | None) -> list[str]:
-        """As `end`. A cancellation of this wait cancels the thread's query, and the wait continues."""
-        if (ended := self.end(error)) is None:
-            return []
-        waiting = asyncio.wrap_future(ended)
-        try:
-            return await asyncio.shield(waiting)
-        except asyncio.CancelledError:
-            self._cancel_query()
-            await asyncio.shield(waiting)
-            raise
-
-    def _cancel_query(self) -> None:
+    def cancel_query(self) -> None:
+        """Cancel the query of the last call, if that still runs."""
         if self._last_call.cancelled() or not self._last_call.done():
             cancelling = threading.Thread(target=_cancel_queries, args=(self._wrappers,), daemon=True)
             cancelling.start()
             self._cancelling = cancelling
+
+    def _submit(self, function: Callable[[], T]) -> Future[T]:
+        """In the context of the attempt, `_follow_started_work` would give each call other connections."""
+        return Context().run(self._pool.submit, function)
 
     def _note_connections(self) -> None:
         """Only the thread itself can find its wrappers. Creating them opens no connection."""
@@ -240,15 +336,18 @@ def _refuse_return_inside_atomic(aliases: list[str]) -> None:
 
 
 def _drop_connections(*, keep: Collection[Any]) -> None:
-    """Errors are only logged: a handler that has committed its work must not fail because of them."""
     for connection in _opened():
-        if connection in keep or connection.allow_thread_sharing:
-            continue
-        del _connections()[connection.alias]
-        try:
-            connection.close()
-        except Exception as error:  # noqa: BLE001  each database driver has its own
-            _logger.warning("A database connection of Django could not be closed: %s", type(error).__name__)
+        if connection not in keep and not connection.allow_thread_sharing:
+            del _connections()[connection.alias]
+            _close(connection)
+
+
+def _close(connection: Any) -> None:
+    """Errors are only logged: a handler that has committed its work must not fail because of them."""
+    try:
+        connection.close()
+    except Exception as error:  # noqa: BLE001  each database driver has its own
+        _logger.warning("A database connection of Django could not be closed: %s", type(error).__name__)
 
 
 def _opened() -> list[Any]:
