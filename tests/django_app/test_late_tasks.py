@@ -4,7 +4,6 @@ import sys
 
 import pytest
 from tests.django_app.projects import Project, database
-from tests.providers.postgres import create_database, drop_database
 
 SETTINGS = """
     SECRET_KEY = "only for tests"
@@ -125,13 +124,6 @@ def site(tmp_path, postgres_server, postgres_dsn):
         return project
 
     return write
-
-
-@pytest.fixture
-async def other_database(postgres_server):
-    dsn = await create_database(postgres_server)
-    yield dsn
-    await drop_database(postgres_server, dsn)
 
 
 def test_the_tasks_are_loaded_when_the_log_answers(site):

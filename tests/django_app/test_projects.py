@@ -26,6 +26,7 @@ async def test_a_project_whose_jobs_are_encrypted_and_in_another_database(
     )
     project.variables["SHOP_ENCRYPTS"] = "yes"
     assert "schemas are up to date" in project.run("python manage.py migrate --run-syncdb")
+    project.run("python manage.py migrate --database archive")
     with project.start("tidelog up orders.jobs:app --no-monitor --metrics off --grace-seconds 0") as up:
         up.expect("Tidelog is up")
         project.run("python -m unittest live")
@@ -82,7 +83,7 @@ def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
     project.variables["SHOP_DRIVER"] = "psycopg2"
     printed = project.run("python manage.py test orders --parallel 2 --noinput")
-    assert "Found 57 test(s)" in printed
+    assert "Found 60 test(s)" in printed
     assert "Destroying test database for alias 'default'" in printed
 
 

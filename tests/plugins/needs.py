@@ -20,6 +20,7 @@ PROGRAMS = {
     "chromium",
     "docker_compose",
     "kubectl",
+    "mysqld",
     "nginx",
     "pgbouncer",
     "promtool",

@@ -9,6 +9,7 @@ import pytest
 from tests.providers import kafka_jars, programs
 from tests.providers.kafka import GivenBroker, running_kafka, running_own_kafka
 from tests.providers.kafka_broker import Broker, JavaBroker
+from tests.providers.mysql import running_mysql
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.ports import free_ports
 from tests.providers.postgres import (
@@ -120,6 +121,13 @@ def pgbouncer(postgres_server: str) -> Iterator[str]:
     """The address of a PgBouncer in transaction mode before the server."""
     with running_pgbouncer(postgres_server) as address:
         yield address
+
+
+@pytest.fixture(scope="module")
+def mysqld() -> Iterator[str]:
+    """The socket of a MySQL server, on which `root` needs no password."""
+    with running_mysql() as socket:
+        yield socket
 
 
 @pytest.fixture(scope="session")

@@ -44,6 +44,7 @@ _INSTALLERS: dict[str, Callable[[], None]] = {
     "promtool": partial(_extract, "prometheus", "usr/bin/promtool"),
     "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),
     "kubectl": partial(_from_conda_forge, "kubectl", "kubernetes-client"),
+    "mysqld": partial(_from_conda_forge, "mysqld", "mysql-server"),
     "actionlint": partial(_from_conda_forge, "actionlint", "actionlint"),
 }
 _FINDERS = {

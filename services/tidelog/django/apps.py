@@ -1,6 +1,7 @@
 """Connects Tidelog with Django when that starts."""
 
 import logging
+from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -48,6 +49,13 @@ class TidelogConfig(AppConfig):
         from tidelog.django.completion import complete_in_thread
 
         complete_in_thread(app)
+
+    def relaying(self, app: App) -> AbstractContextManager[None]:
+        """Send the tasks that were left in the databases, if this application runs the project's tasks."""
+        from tidelog.django.completion import has_tasks
+        from tidelog.django.forwarding import relaying
+
+        return relaying(app) if has_tasks(app) else nullcontext()
 
     def import_jobs(self) -> None:
         """Import the modules that declare jobs, so that a wire name finds its declaration."""

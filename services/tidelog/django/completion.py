@@ -26,7 +26,7 @@ def complete_in_thread(loaded: App) -> None:
         complete(loaded, can_retry=True)
     except Exception as error:
         if (failure := database_error(error)) is None:
-            if _has_tasks(loaded):
+            if has_tasks(loaded):
                 message = f"Tidelog cannot load the project's tasks, so none runs: {error}"
                 raise ProjectTasksFailed(DEFAULT_REDACTOR(message)) from error
             raise
@@ -39,7 +39,7 @@ def complete_in_thread(loaded: App) -> None:
         connections.close_all()  # no request ends in this thread, and the next try must not get a broken one
 
 
-def _has_tasks(loaded: App) -> bool:
+def has_tasks(loaded: App) -> bool:
     """Whether tasks are meant for this application. The error that the caller raises may recur here."""
     has_backend = False
     with suppress(Exception):

@@ -14,6 +14,7 @@ from tidelog.django.configuration import (
     is_in_databases,
     is_testing,
     outbox_aliases,
+    table_aliases,
 )
 from tidelog.log.port import LogError
 from tidelog.settings import Settings
@@ -24,9 +25,13 @@ from tidelog_postgres.errors import ProjectionUnavailable
 def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = None, **_: object) -> None:
     """Do what `tidelog init` does with the first database, and create the outbox of the one that is migrated.
 
+    A database that can have no outbox gets a table for tasks instead. A migration would come too late for the
+    data migrations of other apps, and routers could keep it from a database.
+
     Tests change only the database that is migrated: the others may not be test databases.
     """
     from tidelog.django.project import project_app
+    from tidelog.django.task_table import create_table
 
     if is_testing():
         _disconnect_before_drop(connections[using].creation)
@@ -34,6 +39,8 @@ def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = No
     try:
         # Not `App.settings`, which would keep the names that databases have before the tests rename them.
         aliases, settings = outbox_aliases(), known_settings(project_app()) or Settings()
+        if using in table_aliases() and not is_testing():
+            create_table(using)
         is_first = using == (aliases or [DEFAULT_DB_ALIAS])[0]
         is_installed = is_first and (not is_testing() or is_in_databases(settings))
         if is_installed:

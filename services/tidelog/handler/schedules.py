@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from tidelog.client.building.catalog import Catalog
-from tidelog.client.building.schedule import Schedule, declared_schedule, definition_of
+from tidelog.client.building.schedule import Schedule, check_time_zone, declared_schedule, definition_of
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.handler.signature import DefinitionError, InvalidArguments
 from tidelog.util.formatting import first_few
@@ -42,11 +42,12 @@ class ScheduleRegistry:
         self._schedules: dict[ScheduleId, Schedule] = {}
 
     def __iter__(self) -> Iterator[Schedule]:
-        """Raises `DefinitionError` if a schedule does not fit the declaration of its job type."""
+        """Raises `DefinitionError` if a schedule does not fit its job type, or needs a time zone."""
         return iter([self._resolved(schedule) for schedule in self._schedules.values()])
 
     def _resolved(self, schedule: Schedule) -> Schedule:
         try:
+            check_time_zone(schedule)
             return declared_schedule(schedule, self._catalog)
         except (InvalidCommand, InvalidArguments) as error:
             reason = error.message if isinstance(error, InvalidCommand) else error

@@ -6,6 +6,7 @@ A new command needs one line here. It can then be sent from a form (`actions.py`
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from tidelog.client.building.checking import check_command, check_job_id
+from tidelog.client.building.schedule import check_default_time_zone
 from tidelog.client.errors import (
     UNUSED_SIGNAL,
     WITHOUT_EFFECT,
@@ -117,6 +118,8 @@ def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> 
         refuse(access, scope, sorted(queues)[:_MAX_NAMED])
     if isinstance(command, commands.Enqueue | commands.PutSchedule):
         _require_job_type(access, command, command.wire_name)
+    if isinstance(command, commands.PutSchedule) and fields.get("time_zone") is None:
+        check_default_time_zone()
     return command
 
 

@@ -3,8 +3,6 @@
 Neither library is imported before one of its connections is given.
 """
 
-from bisect import bisect
-from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any, Protocol
 
@@ -44,44 +42,6 @@ def follow(connection: Any) -> Transaction:
 def atomic_blocks(connection: Any) -> list[Any]:
     """The open `atomic` blocks of a Django connection, without those in which `TestCase` runs a test."""
     return [block for block in connection.atomic_blocks if not getattr(block, "_from_testcase", False)]
-
-
-def send_on_commit(connection: Any, send: Callable[[], object]) -> None:
-    """Like Django's `on_commit`, which skips all callbacks after one that raises, but ahead of those.
-
-    The sends of a transaction keep their order, and stop at the first error. That error is raised where
-    `on_commit` would have run the send, so the application's earlier callbacks still run.
-    """
-    callbacks = connection.run_on_commit
-    position = bisect(callbacks, False, key=lambda entry: not _goes_first(entry[1]))
-    previous = callbacks[position - 1][1].__self__ if position else None
-    sending = _Sending(send, previous.errors if isinstance(previous, _Sending) else [])
-    connection.on_commit(sending.send)
-    callbacks.insert(position, callbacks.pop())
-    connection.on_commit(sending.raise_error)
-
-
-def _goes_first(callback: object) -> bool:
-    return getattr(callback, "__func__", None) in (_Sending.send, _DjangoTransaction._on_commit)  # noqa: SLF001
-
-
-class _Sending:
-    """One send at a commit. All sends of a transaction share `errors`."""
-
-    def __init__(self, send: Callable[[], object], errors: list[Exception]) -> None:
-        self._send = send
-        self.errors = errors
-
-    def send(self) -> None:
-        if not self.errors:
-            try:
-                self._send()
-            except Exception as error:  # noqa: BLE001  `raise_error` raises it
-                self.errors.append(error)
-
-    def raise_error(self) -> None:
-        if self.errors:
-            raise self.errors[0]
 
 
 class _Committed:

@@ -8,6 +8,7 @@ import os
 import re
 import time
 from contextlib import suppress
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from unittest import TestCase, mock
@@ -92,18 +93,6 @@ class Running(TestCase):
             results = [tasks.count_orders.enqueue() for _ in range(2)]
         assert [finished(result).status for result in results] == ["SUCCESSFUL"] * 2
 
-    def test_a_task_that_cannot_be_sent_raises_after_the_earlier_commit_callbacks(self):
-        called = []
-        with (
-            mock.patch.object(type(app.sync_client()), "send", side_effect=TimeoutError, create=True) as send,
-            self.assertRaises(TimeoutError),
-            transaction.atomic(using="archive"),
-        ):
-            transaction.on_commit(lambda: called.append("earlier"), using="archive")
-            tasks.count_orders.enqueue()
-            tasks.count_orders.enqueue()
-        assert (called, send.call_count) == (["earlier"], 1)
-
     def test_results(self):
         flaky, failed, found = tasks.flaky.enqueue(), tasks.fail.enqueue(), beside_a_view.enqueue()
         counted = asyncio.run(tasks.count_orders.aenqueue())
@@ -175,7 +164,7 @@ class Running(TestCase):
         cookies = {}
         for name, scopes in {
             "ann": ["view"],
-            "bob": ["view", "sensitive", "cancel"],
+            "bob": ["view", "sensitive", "cancel", "schedules"],
             "eve": [],
             "left": ["view"],
         }.items():
@@ -233,6 +222,12 @@ class Running(TestCase):
             assert "`order_id` is missing" in [finding["cause"] for finding in checked["findings"]]
             gone = (await get(f"/ops/jobs/jobs/{erased}", "bob")).text
             assert (gone.count("which was erased"), "does not have" in gone) == (2, False)
+            schedule = {"cron": "0 9 * * *", "wire_name": "later"}
+            token = re.search(r'name="csrf(?:-token)?" (?:value|content)="([^"]+)"', bobs.text)[1]
+            headers = {"cookie": cookies["bob"], "sec-fetch-site": "same-origin", "x-csrf-token": token}
+            put = partial(web.put, "/ops/jobs/api/v1/schedules/idle/morning", headers=headers)
+            assert "time_zone='America/Chicago'" in (await put(json=schedule)).text
+            assert (await put(json=schedule | {"time_zone": "UTC"})).status_code == 200
             assert (await cancel("ann", anns)).status_code == 403
             assert (await cancel("bob", bobs)).status_code == 200
         await events.put({"type": "lifespan.shutdown"})

@@ -5,6 +5,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
+from zoneinfo import ZoneInfo
 
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
@@ -47,7 +48,8 @@ class Schedule:
         job: what `handler.job(...)` returned, or a wire name, which means the application's declaration.
             The jobs get its priority, tags, concurrency key and order key.
         payload: any JSON value. Only with a wire name.
-        time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
+        time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`. The default is UTC,
+            but a Django project with another `TIME_ZONE` must name one.
         catch_up: if an engine handles a tick more than a minute late, `Coalesce` all such ticks into
             one job, or `Skip` them.
         no_overlap: skip a tick while an earlier job of the schedule has not ended.
@@ -64,7 +66,7 @@ class Schedule:
         ValueError: `payload` is given, but `job` has its own.
     """
 
-    __slots__ = ("_by_name", "_checked", "_fields", "_own", "has_secrets")
+    __slots__ = ("_by_name", "_checked", "_fields", "_has_time_zone", "_own", "has_secrets")
 
     def __init__(
         self,
@@ -73,7 +75,7 @@ class Schedule:
         job: JobRequest | str,
         payload: object = None,
         *,
-        time_zone: str = "UTC",
+        time_zone: str | None = None,
         catch_up: CatchUp | str = CatchUp.COALESCE,
         no_overlap: bool = False,
         tags: Sequence[TagLike] = (),
@@ -85,6 +87,8 @@ class Schedule:
     ) -> None:
         request = request_of(job, payload)
         self.has_secrets = request.has_secrets
+        self._has_time_zone = time_zone is not None
+        time_zone = "UTC" if time_zone is None else time_zone
         cron, policy = expand_cron(cron), named_policy(retry, request)
         self._own: dict[str, Json] = {
             "schedule_id": schedule_id,
@@ -164,6 +168,26 @@ class Schedule:
 
     def __repr__(self) -> str:
         return f"Schedule({self.schedule_id!r}, {self.cron!r}, {self.wire_name!r})"
+
+
+def check_time_zone(schedule: Schedule) -> None:
+    """Raise `InvalidCommand` if a schedule names no zone, and needs one. Django's settings must be loaded."""
+    if not schedule._has_time_zone:  # noqa: SLF001
+        check_default_time_zone()
+
+
+def check_default_time_zone() -> None:
+    """For a schedule without a zone. Raises `InvalidCommand` if its author may mean another one than UTC."""
+    from tidelog.settings import current_project
+
+    project = current_project()
+    zone = "UTC" if project is None else project.time_zone()
+    if zone != "UTC" and ZoneInfo(zone).utcoffset(None) != timedelta(0):  # None for a zone with changes
+        raise InvalidCommand(
+            "time_zone",
+            f"time_zone is missing, and the project's zone is not UTC. Pass time_zone={zone!r} for its local "
+            "time, or time_zone='UTC'",
+        )
 
 
 def declared_schedule(schedule: Schedule, catalog: Catalog) -> Schedule:

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from tidelog.client.building.checking import check_command
-from tidelog.client.building.schedule import Schedule, declared_schedule
+from tidelog.client.building.schedule import Schedule, check_time_zone, declared_schedule
 from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encoding import encrypted_schedule, stored_command
@@ -29,6 +29,7 @@ class ScheduleMethods(ClientBase):
         are handled by its `catch_up` first. Takes the options of `cancel`.
         """
         timeout = in_seconds(timeout)
+        check_time_zone(schedule)
         if self._catalog is not None:
             schedule = declared_schedule(schedule, self._catalog)
         command = schedule.command(actor=actor, command_id=command_id)

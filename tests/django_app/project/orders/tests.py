@@ -27,10 +27,21 @@ from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
 from orders.jobs import app, credit, delegate, import_rows, onboard, ship, strictly
 from orders.models import Order, Receipt
-from tidelog import App, Retry, Settings, SettingsError, TidelogError, outbox
-from tidelog.django import harness, project
+from tidelog import (
+    App,
+    DefinitionError,
+    InvalidCommand,
+    Retry,
+    Schedule,
+    Settings,
+    SettingsError,
+    TidelogError,
+    outbox,
+)
+from tidelog.django import backend, harness, project
 from tidelog.encryption import Encryption, Keys
 from tidelog.monitor.security.access import Scope
+from tidelog.testing import SyncHarness
 
 
 def plain_function(): ...
@@ -91,6 +102,17 @@ class Transactions:
             tasks.echo.enqueue("other database")
             raise KeyError
         assert [job.payload_value["args"] for job in h.jobs()] == [["kept"]]
+        self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
+
+    def test_a_task_that_another_process_has_rolled_back_is_ready_for_a_minute(self):
+        h = self.enterContext(harness())
+        with suppress(KeyError), transaction.atomic():
+            gone = tasks.echo.enqueue()
+            raise KeyError
+        backend._recent.clear()  # noqa: SLF001
+        h.advance(50)
+        assert tasks.echo.get_result(gone.id).status == "READY"
+        h.advance(20)
         self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
 
     def test_a_failed_try_of_a_step_leaves_no_rows_and_no_jobs(self):
@@ -431,7 +453,7 @@ class Configuration(SimpleTestCase):
             return "\n".join(f"{each.id} {each.msg} {each.hint}" for each in checks.run_checks())
 
     def test_system_checks(self):
-        backend = {"BACKEND": "tidelog.django.Backend"}
+        entry = {"BACKEND": "tidelog.django.Backend"}
         assert self.found() == ""
         for changes, expected in [
             ({"TIDELOG": {"PARTITIONS": 0}}, "E001 .*partitions in Django's TIDELOG"),
@@ -449,9 +471,9 @@ class Configuration(SimpleTestCase):
                 "E001 .*limits is an unknown field. Use limit,",
             ),
             ({"TIDELOG": {"PARTITION": 1}}, "E001 .*resembles TIDELOG_PARTITIONS"),
-            ({"TASKS": {"default": backend | {"OPTIONS": {"RETRIES": 3}}}}, "E002 .*'RETRIES'"),
-            ({"TASKS": {"default": backend | {"OPTIONS": {"RETRY": 3}}}}, "E002 .*write Retry"),
-            ({"TASKS": {"default": backend | {"QUEUES": ["a b"]}}}, "E002 .*not a queue name"),
+            ({"TASKS": {"default": entry | {"OPTIONS": {"RETRIES": 3}}}}, "E002 .*'RETRIES'"),
+            ({"TASKS": {"default": entry | {"OPTIONS": {"RETRY": 3}}}}, "E002 .*write Retry"),
+            ({"TASKS": {"default": entry | {"QUEUES": ["a b"]}}}, "E002 .*not a queue name"),
             (
                 {"INSTALLED_APPS": ["django.contrib.auth", "django.contrib.contenttypes"]},
                 "E003 .*INSTALLED_APPS",
@@ -493,6 +515,21 @@ class Configuration(SimpleTestCase):
         for name in ("orders.jobs:ship", "orders.nothing:app"):
             with override_settings(TIDELOG={"APP": name}):
                 self.assertRaisesRegex(SettingsError, name, harness)
+
+    def test_a_schedule_needs_a_zone_unless_the_project_has_utc(self):
+        own = App()
+        own.schedule("default/morning", "0 9 * * *", "report")
+        for zone in ("UTC", "Etc/UTC"):
+            with override_settings(TIME_ZONE=zone), SyncHarness(own) as h:
+                assert h.client.schedule("default/morning").time_zone == "UTC"
+        for zone in ("America/New_York", "Europe/London"):
+            with override_settings(TIME_ZONE=zone):
+                remedy = f"Pass time_zone='{zone}'"
+                self.assertRaisesRegex(DefinitionError, f"default/morning.*{remedy}", SyncHarness, own)
+                with harness() as h:
+                    with self.assertRaisesRegex(InvalidCommand, remedy):
+                        h.put_schedule(Schedule("default/noon", "0 12 * * *", "report"))
+                    h.put_schedule(Schedule("default/noon", "0 12 * * *", "report", time_zone="UTC"))
 
     def test_call_command(self):
         printed, handlers = StringIO(), list(logging.root.handlers)

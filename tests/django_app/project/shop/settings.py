@@ -12,6 +12,11 @@ from tidelog import Retry
 if os.environ.get("SHOP_DRIVER") == "psycopg2":
     sys.modules["psycopg"] = None  # Django would prefer it
 
+if "mysql" in os.environ.get("SHOP_SETTINGS", ""):
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
+
 BASE_DIR = Path(__file__).parents[1]
 SECRET_KEY = "only for tests"  # noqa: S105
 ALLOWED_HOSTS = ["shop", "127.0.0.1"]
