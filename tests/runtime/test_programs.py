@@ -82,6 +82,7 @@ def pid_of(tmp_path):
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.usefixtures("own_postgres")
 @pytest.mark.parametrize("earlier", ["", FORK_SERVER], ids=["first pool", "later pool"])
 def test_up_kills_the_programs_of_its_interrupted_handlers(tmp_path, pid_of, earlier):
     site = Installation.at(tmp_path)
