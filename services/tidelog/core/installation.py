@@ -45,6 +45,8 @@ class Installation:
             PartitionState(Partition(number), partitions, retention or Retention(), now=now)
             for number in range(partitions)
         ]
+        self._timers: dict[Partition, Instant] = {}
+        self._changed = {state.partition for state in self._partitions}
         self._now = now
         self._warn = warn
         self._messages: deque[PartitionMessage] = deque()
@@ -84,8 +86,7 @@ class Installation:
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""
-        timers = (state.next_timer() for state in self._partitions)
-        return min((timer for timer in timers if timer is not None), default=None)
+        return min(self._next_timers().values(), default=None)
 
     def pass_time(self, until: Instant) -> Iterator[Output]:
         """Move the time forward, and fire each timer at its own instant, including those due at `until`."""
@@ -123,10 +124,20 @@ class Installation:
         for state in self._due():
             yield from self._outputs(end_parked_waits(state, self._now))
 
+    def _next_timers(self) -> dict[Partition, Instant]:
+        """The next timer of each partition that has one. It is looked up again only after a decision."""
+        while self._changed:
+            partition = self._changed.pop()
+            if (timer := self._partitions[partition].next_timer()) is None:
+                self._timers.pop(partition, None)
+            else:
+                self._timers[partition] = timer
+        return self._timers
+
     def _due(self) -> Iterator[PartitionState]:
         """The partitions in which a timer is due. Each is checked only when its turn comes."""
         for state in self._partitions:
-            timer = state.next_timer()
+            timer = self._next_timers().get(state.partition)
             if timer is not None and timer <= self._now:
                 yield state
 
@@ -138,6 +149,7 @@ class Installation:
             yield from self._outputs(receive(state, message, self._now))
 
     def _outputs(self, decision: Decision) -> list[Output]:
+        self._changed.add(decision.state.partition)
         self._messages.extend(decision.messages)
         if self._warn is not None:
             for warning in decision.warnings:
