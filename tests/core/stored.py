@@ -81,6 +81,15 @@ class _Log:
         return 0
 
 
+class _LoopWithoutThreads(asyncio.SelectorEventLoop):
+    """Nothing runs beside a save here, and handing it to a thread would take longer than the save."""
+
+    def run_in_executor(self, _executor, function, *arguments):
+        result = self.create_future()
+        result.set_result(function(*arguments))
+        return result
+
+
 class ArchivedPartition:
     """A partition whose ended jobs are in a store, and no longer in memory."""
 
@@ -88,7 +97,7 @@ class ArchivedPartition:
         self.folder = folder
         self.store = Store(folder)
         self.state = PartitionState(Partition(0), 1, retention, archive=self.store)
-        self._runner = asyncio.Runner()
+        self._loop = _LoopWithoutThreads()
 
     def begin_commit(self, now: Instant = LAST_INSTANT) -> None:
         """Commit the transaction in flight, and begin one with the changes that are due by `now`."""
@@ -99,7 +108,7 @@ class ArchivedPartition:
     def save(self) -> None:
         """Save what is committed, and remove it from memory."""
         source = TopicPartition("state", 0)
-        self._runner.run(self.store.save(cast("Log", _Log()), source, self.state))
+        self._loop.run_until_complete(self.store.save(cast("Log", _Log()), source, self.state))
 
     def commit(self, now: Instant = LAST_INSTANT) -> None:
         """Commit and save the changes that are due by `now`."""
@@ -110,7 +119,7 @@ class ArchivedPartition:
     def restart(self, events: Iterable[Transition] = (), now: Instant = LAST_INSTANT) -> None:
         """Replace the state by what the store has, and the events that it lacks."""
         self.commit(now)
-        self._runner.run(self.store.close())
+        self._loop.run_until_complete(self.store.close())
         self.store = Store(self.folder)
         entries, retention = self.store.entries(), self.state.retention
         delayed = delayed_events(self.store.position(), events)
@@ -118,5 +127,5 @@ class ArchivedPartition:
 
     def close(self) -> None:
         """Close the store."""
-        self._runner.run(self.store.close())
-        self._runner.close()
+        self._loop.run_until_complete(self.store.close())
+        self._loop.close()

@@ -163,7 +163,7 @@ class World:
     """
 
     def __init__(self, program, *, replay, shares_results=True, **options):
-        app = App()
+        app = App(redact=None)  # thousands of failures have no secrets
         self.effects, self.is_repaired = [], False
         self.program, self.shares_results, self.asked = program, shares_results, set()
 

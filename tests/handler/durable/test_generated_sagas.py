@@ -31,7 +31,7 @@ def draw(rng, numbers, depth):
 class Saga:
     def __init__(self, rng):
         self.rng, self.books, self.dead_leases, self.is_up = rng, [], set(), False
-        self.app = App()
+        self.app = App(redact=None)  # thousands of failures have no secrets
         self.act = self.app.job("act", queue="partners", retry=RETRY)(self.do)
         self.flaky = self.app.job("flaky", retry=RETRY)(self.try_to_book)
         self.job = self.app.job("saga", retry=RETRY)(self.handle)

@@ -49,7 +49,8 @@ class Service:
 
 
 def serving(handler, app=None, *, size=8, calls=1, slots=None, patience=60, **options):
-    work = (app := app or App()).chunk("work", size=size, calls=calls, **{"wait": 0.1, **options})(handler)
+    app = app or App(redact=None)  # thousands of failures have no secrets
+    work = app.chunk("work", size=size, calls=calls, **{"wait": 0.1, **options})(handler)
     settings = WorkerSettings(concurrency=slots or size * (1 + (calls or 1)))
     return Harness(app, worker=settings, patience=patience), work
 
