@@ -50,8 +50,9 @@ newest: $(READY) ## Run the main path with asyncio's eager tasks
 examples: $(READY) ## Run the examples of the last release's README, tutorial and guides against this tree; ARGS="-k retries"
 	@$(BIN)/python -m tests.releases.examples $(ARGS)
 
-# Three processes keep two cores busy while tests wait.
-PROCESSES := 3
+# A second process keeps each core busy while a test waits.
+CORES = $(shell scripts/count-cores)
+PROCESSES = $$((2 * $(CORES)))
 PYTEST = $(BIN)/python -m pytest --dist worksteal --one-broker
 
 SEEDS := some
@@ -59,12 +60,10 @@ SEEDS := some
 test: $(READY) ## Run the quick tests without a server, and the main path on Postgres and Kafka; SEEDS=all; ARGS="--shuffle 1"
 	@$(PYTEST) -n $(PROCESSES) --seeds $(SEEDS) -m "not long and not slow and (main_path or not system)" $(ARGS)
 
-# Most of these tests wait more than the others.
-test-system: PROCESSES := 4
 test-system: $(READY) ## Run the other tests with servers or a browser, and the slow ones
 	@$(PYTEST) -n $(PROCESSES) -m "not long and (slow or system and not main_path)" $(ARGS)
 
-test-long: PROCESSES := 2
+test-long: PROCESSES = $(CORES)
 test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, most guides
 	@$(PYTEST) -n $(PROCESSES) -m long $(ARGS)
 

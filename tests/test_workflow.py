@@ -33,6 +33,24 @@ def test_it_installs_the_programs_for_make_newest():
     assert "matrix.target == 'newest'" in condition.split(" || ")
 
 
+@pytest.mark.parametrize(
+    ("allowed", "quota", "cores"),
+    [
+        (4, "max 100000", 4),
+        (4, "-1 100000", 4),
+        (4, "150000 100000", 2),
+        (1, "400000 100000", 1),
+        (64, "", 8),
+    ],
+)
+def test_the_tests_use_the_cores_that_affinity_and_quota_allow(tmp_path, allowed, quota, cores):
+    for program, output in {"nproc": allowed, "cat": quota}.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\necho {output}\n")
+        (tmp_path / program).chmod(0o700)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    assert int(subprocess.check_output([ROOT / "scripts/count-cores"], env=variables, timeout=120)) == cores
+
+
 @pytest.mark.parametrize("failing", ["nothing", "test"])
 def test_ci_tries_all_seeds_times_each_stage_and_ends_with_the_summary(tmp_path, failing):
     (make := tmp_path / "make").write_text(

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -742,7 +743,7 @@ class ScheduleMachine(TwinMachine):
 
 
 _slow = os.environ.get("TIDELOG_RANDOM") == "slow"
-TestJobs = JobMachine.TestCase
+TestJobs = pytest.mark.early(JobMachine.TestCase)
 TestJobs.settings = settings(
     max_examples=2_000 if _slow else 100,
     stateful_step_count=120 if _slow else 50,

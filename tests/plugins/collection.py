@@ -1,4 +1,4 @@
-"""Treats folders as packages, and makes the collection cheaper, which each process of xdist repeats."""
+"""Treats folders as packages, starts `early` tests first, and makes the collection cheaper."""
 
 import gc
 from pathlib import Path
@@ -18,6 +18,10 @@ class _Folder(pytest.Package):
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector:
     return _Folder.from_parent(parent, path=path)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=lambda item: item.get_closest_marker("early") is None)
 
 
 @pytest.hookimpl(wrapper=True)

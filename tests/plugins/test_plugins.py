@@ -22,7 +22,7 @@ def run(tmp_path):
     def run(source, plugins, *options, **variables):
         (tmp_path / "test_it.py").write_text(source)
         (tmp_path / "pytest.ini").write_text(
-            "[pytest]\nfilterwarnings = error\nmarkers = system\n needs_kafka"
+            "[pytest]\nfilterwarnings = error\nmarkers = system\n needs_kafka\n early"
         )
         command = [sys.executable, "-m", "pytest", "-rA", *(f"-ptests.plugins.{name}" for name in plugins)]
         own = {"PATH": str(tmp_path), "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -196,6 +196,11 @@ def test_the_fixture_of_a_folder_is_shared_by_its_files_and_ends_with_them(run, 
     for name in "ab":
         (tmp_path / f"cli/test_{name}.py").write_text("def test_it(installation): ...")
     assert "3 passed in" in run("import os\ndef test_it(): assert os.path.exists('stopped')", ["collection"])
+
+
+def test_an_early_test_starts_first(run):
+    source = "import pytest\ndef test_a(): ...\n@pytest.mark.early\ndef test_b(): ...\ndef test_c(): ..."
+    assert re.findall(r"PASSED test_it.py::test_(\w)", run(source, ["collection"])) == ["b", "a", "c"]
 
 
 def test_a_seed_changes_the_order_of_files_but_not_within_them(run, tmp_path):

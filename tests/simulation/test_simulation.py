@@ -29,6 +29,7 @@ def call():
         yield call
 
 
+@pytest.mark.early
 def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(call, seed_step):
     seeds = SEEDS[::seed_step]
     results = {seed: call(simulate, plan_of(seed)) for seed in seeds}
