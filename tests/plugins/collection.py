@@ -1,5 +1,6 @@
 """Treats folders as packages, starts `early` tests first, and makes the collection cheaper."""
 
+import fcntl
 import gc
 from pathlib import Path
 
@@ -18,6 +19,17 @@ class _Folder(pytest.Package):
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector:
     return _Folder.from_parent(parent, path=path)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """In a new checkout, one process of xdist compiles a file and its imports, and the others wait for it."""
+    path = collector.path
+    if not isinstance(collector, pytest.Module) or any(path.with_name("__pycache__").glob(f"{path.stem}.*")):
+        return (yield)
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
