@@ -34,13 +34,17 @@ RETIRED = {
 }
 
 
+def _words_of(file):
+    """A phrase may continue on the next line, even in a comment or a second string."""
+    return " ".join(file.read_text(encoding="utf-8").lower().replace("#", " ").replace('"', " ").split())
+
+
 def test_retired_phrases_stay_out_of_the_product_and_its_manual():
     files = [*ROOT.glob("*.md")]
     for folder in ("events", "projections", "services", "deploy", "docs"):
         files += (ROOT / folder).rglob("*")
     texts = {
-        # A phrase may continue on the next line, even in a comment or a second string.
-        file.relative_to(ROOT).as_posix(): re.sub(r'[\s#"]+', " ", file.read_text(encoding="utf-8").lower())
+        file.relative_to(ROOT).as_posix(): _words_of(file)
         for file in files
         if file.suffix in {".py", ".sql", ".html", ".js", ".md", ".yml", ".json"}
     }
@@ -49,7 +53,7 @@ def test_retired_phrases_stay_out_of_the_product_and_its_manual():
         f'{path}: write {better} instead of "{phrase}"'
         for path, text in texts.items()
         for phrase, better in RETIRED.items()
-        if re.search(rf"\b{phrase}\b", text)
+        if phrase in text and re.search(rf"\b{phrase}\b", text)
     ] == []
 
 

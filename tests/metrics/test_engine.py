@@ -26,17 +26,18 @@ from tidelog_projections.tables.statistics import OTHER
 KEYS = "paused", "limited", "rated"
 
 
-def samples() -> Iterator[tuple[str, dict[str, str], float]]:
-    """Everything that Prometheus would read of Tidelog."""
-    for family in text_string_to_metric_families(latest().decode()):
+def samples(prefix: str = "tidelog_") -> Iterator[tuple[str, dict[str, str], float]]:
+    """The samples that Prometheus would read of Tidelog. Parsing is slow, so it leaves out other names."""
+    lines = [line for line in latest().decode().split("\n") if line.startswith(prefix)]
+    for family in text_string_to_metric_families("\n".join(lines)):
         for sample in family.samples:
-            if sample.name.startswith("tidelog_"):
-                yield sample.name, sample.labels, sample.value
+            yield sample.name, sample.labels, sample.value
 
 
 def value(name: str, **labels: str) -> float | None:
     """The value of a metric. None if there is none with these labels."""
-    found = [number for each, given, number in samples() if (each, given) == (f"tidelog_{name}", labels)]
+    name = f"tidelog_{name}"
+    found = [number for each, given, number in samples(name) if (each, given) == (name, labels)]
     return found[0] if found else None
 
 

@@ -82,11 +82,16 @@ def restore_logging() -> Iterator[None]:
         logging.getLogger(name)  # it may not exist yet
     known = [logging.root, *logging.root.manager.loggerDict.values()]
     loggers = [each for each in known if isinstance(each, logging.Logger)]
-    before = [(each, each.disabled, each.level, each.propagate, list(each.handlers)) for each in loggers]
+    before = _configurations_of(loggers)
     yield
-    for logger, *state in before:
-        logger.disabled, logger.level, logger.propagate, logger.handlers[:] = state
-    logging.disable(logging.NOTSET)  # this also clears the loggers' caches of their levels
+    if _configurations_of(loggers) != before or logging.root.manager.disable:
+        for logger, configuration in zip(loggers, before, strict=True):
+            logger.disabled, logger.level, logger.propagate, *logger.handlers[:] = configuration
+        logging.disable(logging.NOTSET)  # this also clears the loggers' caches of their levels
+
+
+def _configurations_of(loggers: list[logging.Logger]) -> list[tuple]:
+    return [(each.disabled, each.level, each.propagate, *each.handlers) for each in loggers]
 
 
 @pytest.fixture(autouse=True)

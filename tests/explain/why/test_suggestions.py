@@ -79,13 +79,14 @@ async def test_the_name_of_an_actor_never_looks_like_a_suggestion(session):
 
 def test_no_message_puts_a_value_into_a_command_itself():
     """Only `suggest` does."""
-    with_value = re.compile(
-        r"(`|<code>)(tidelog|psql|kafka-\S+|chmod|rm) (?:(?!</code>)[^`])*(%[sdr]|\{\{|\{\w*\})"
-    )
+    programs = r"(tidelog|psql|kafka-\S+|chmod|rm)"
+    with_value = re.compile(rf"(`|<code>){programs} (?:(?!</code>)[^`])*" + r"(%[sdr]|\{\{|\{\w*\})")
     found = []
     for package in ("services", "projections", "events"):
         for path in (ROOT / package).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
+            if not re.search(rf"""[`>"']{programs}""", source := path.read_text()):
+                continue  # parsing is slow
+            for node in ast.walk(ast.parse(source)):
                 if isinstance(node, ast.JoinedStr):
                     text = "".join(
                         part.value if isinstance(part, ast.Constant) else "%s" for part in node.values
