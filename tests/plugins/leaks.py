@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 
 import psutil
 import pytest
@@ -46,11 +47,32 @@ def _sockets() -> Iterator[_Socket]:
                 yield _Socket(descriptor, found.st_ino)
 
 
+class _ProcessIds:
+    """The ids of all processes, and of some that have ended. Listing them takes longer than many tests do."""
+
+    def __init__(self) -> None:
+        self._ids: set[int] = set()
+        self._newest = 0
+
+    def read(self) -> set[int]:
+        """Linux numbers processes and threads in ascending order, so a few new ids can be tried singly."""
+        newest = int(Path("/proc/loadavg").read_bytes().split()[-1])
+        if 0 < self._newest <= newest < self._newest + 50:
+            self._ids.update(filter(psutil.pid_exists, range(self._newest + 1, newest + 1)))
+        else:
+            self._ids = set(psutil.pids())
+        self._newest = newest
+        return self._ids
+
+
+_process_ids = _ProcessIds()
+
+
 def _resources() -> set[threading.Thread | _Socket | int]:
     """The threads and sockets of this process, and the ids of all processes."""
     # Python lists a thread of a library in C from its first callback on, and never learns that it has ended.
     threads = [each for each in threading.enumerate() if not isinstance(each, threading._DummyThread)]  # noqa: SLF001
-    return {*threads, *_sockets(), *psutil.pids()}
+    return {*threads, *_sockets(), *_process_ids.read()}
 
 
 class _Owner:

@@ -76,6 +76,12 @@ def test_socket():
 def test_orphan():
     subprocess.run([sys.executable, "-c", DAEMON])
 
+def test_child_among_many_threads():
+    subprocess.Popen([sys.executable, "-c", "import time; time.sleep(300)"], env={}).returncode = 0
+    for thread in (threading.Thread() for _ in range(100)):
+        thread.start()
+        thread.join()
+
 def test_garbage():
     circle = [open(__file__)]
     circle.append(circle)
@@ -97,6 +103,7 @@ def test_a_leak_fails_the_test_that_caused_it_and_no_other(run, tmp_path):
     assert "The test has left behind the thread forgotten." in failed.pop("thread")
     assert "The test has left behind a socket from addr(ip='127.0.0.1'" in failed.pop("socket")
     assert "The test has left behind the process" in failed.pop("orphan")
+    assert "The test has left behind the process" in failed.pop("child_among_many_threads")
     assert "PytestUnraisableExceptionWarning" in failed.pop("garbage")
     assert "The fixture `careless` has left behind a socket" in failed.pop("fixture")
     assert failed == {}
