@@ -258,7 +258,6 @@ async def test_a_damaged_block_is_reported_and_stops_no_other_partition(log, dat
     assert len(await read_to_end(log, STATE)) == 1
 
 
-@pytest.mark.slow
 def test_no_flipped_bit_gives_other_records() -> None:
     contents = [(b"key", random.Random(number).randbytes(20), ()) for number in range(5)]  # noqa: S311
     block = pack(contents, is_compacted=False).block
