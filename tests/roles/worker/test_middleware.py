@@ -28,7 +28,7 @@ async def inner(ctx: JobContext, call_next: CallNext) -> object:
         case "skipped":
             return "ignored"
         case "stuck":
-            await asyncio.Event().wait()
+            await asyncio.sleep(3600)
         case "limited":
             async with asyncio.timeout(5):
                 return await call_next()
