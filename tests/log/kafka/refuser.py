@@ -87,9 +87,9 @@ def refusal(struct, code: Code):
     if struct.API_KEY == Api.OFFSET_FETCH:
         fields["topics"] = []
         if code in _OF_PARTITIONS and struct.topics:
-            for topic, (number, *_), *tags in struct.topics:
-                part = (number, -1, -1, "", code, {}) if tags else (number, -1, "", code)
-                fields["topics"].append((topic, [part], *tags))
+            for topic, (number, *_) in struct.topics:
+                part = (number, -1, -1, "", code) if schema.has_tagged_fields else (number, -1, "", code)
+                fields["topics"].append((topic, [part]))
         else:
             fields["error_code"] = code
     elif struct.API_KEY == Api.DESCRIBE_GROUPS:

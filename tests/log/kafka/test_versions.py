@@ -1,6 +1,5 @@
-"""Each supported version of aiokafka works, and any other gets one sentence."""
+"""The supported version of aiokafka works, and any other gets one sentence."""
 
-import os
 import subprocess
 import sys
 import tomllib
@@ -15,31 +14,30 @@ from tidelog.log.kafka.patches.requests import StableOffsetsRequest
 from tidelog.log.kafka.versions import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
-NOT_INSTALLED = [each for each in SUPPORTED if not aiokafka.__version__.startswith(f"{each}.")]
 
 
-def test_the_extra_allows_exactly_the_supported_versions():
+def test_the_extra_allows_exactly_the_supported_version():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     requirements = map(Requirement, project["optional-dependencies"]["kafka"])
     [allowed] = (each.specifier for each in requirements if each.name == "aiokafka")
-    assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == SUPPORTED
+    assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == (SUPPORTED,)
 
 
-@pytest.mark.parametrize("version", ["0.13.0", "0.16.0b1", "0.140.0", "1.14.0"])
-def test_a_command_names_the_supported_versions(version, tmp_path, monkeypatch):
+@pytest.mark.parametrize("version", ["0.14.0", "0.16.0b1", "0.150.0", "1.15.0"])
+def test_a_command_names_the_supported_version(version, tmp_path, monkeypatch):
     monkeypatch.setattr(aiokafka, "__version__", version)
     result = Installation(tmp_path).having(log="kafka://127.0.0.1:1").run("init")
     assert result.exit_code == 2
     assert result.stderr == (
-        f"tidelog: Tidelog needs aiokafka 0.14 or 0.15, but {version} is installed, so run"
+        f"tidelog: Tidelog needs aiokafka 0.15, but {version} is installed, so run"
         " `pip install 'aiokafka==0.15.*'`.\n"
     )
 
 
-def test_faust_names_the_supported_versions():
+def test_faust_names_the_supported_version():
     code = "import aiokafka; aiokafka.__version__ = '0.16.0'; import tidelog.observer.faust"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert "Tidelog needs aiokafka 0.14 or 0.15, but 0.16.0 is installed" in done.stderr
+    assert "Tidelog needs aiokafka 0.15, but 0.16.0 is installed" in done.stderr
 
 
 def test_tagged_fields_of_a_later_broker_are_skipped():
@@ -47,20 +45,3 @@ def test_tagged_fields_of_a_later_broker_are_skipped():
     topic_with_two_tags = "0274 01 02 0003616263 810100"
     response = request.RESPONSE_TYPE.decode(bytes.fromhex(f"00000000 02 {topic_with_two_tags} 000e 00"))
     assert (response.topics[0][:2], response.error_code) == (("t", []), 14)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1_800)
-@pytest.mark.usefixtures("java")
-@pytest.mark.parametrize("version", NOT_INSTALLED)
-def test_the_log_sources_and_sinks_work_with_another_version(version, tmp_path):
-    install = ["uv", "pip", "install", "--target", tmp_path, f"aiokafka=={version}.*"]
-    subprocess.run([sys.executable, "-m", *install], check=True)
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-
-    def python(*arguments):
-        env = variables | {"PYTHONPATH": str(tmp_path)}
-        subprocess.run([sys.executable, *arguments], cwd=ROOT, env=env, check=True)
-
-    python("-c", f"import aiokafka; assert aiokafka.__version__.startswith('{version}.')")
-    python("-m", "pytest", "-q", "-m", "needs_kafka and not long", "tests/log", "tests/topics")

@@ -305,8 +305,8 @@ class KafkaAdmin:
             response = await self._send(StableOffsetsRequest(group, topic, numbers), coordinator)
             _raise_for(response.error_code, group)
             found: dict[TopicPartition, Committed] = {}
-            for _, partitions, _ in response.topics:
-                for number, offset, _, note, code, _ in partitions:
+            for _, partitions in response.topics:
+                for number, offset, _, note, code in partitions:
                     if code == _UNSTABLE_OFFSET_COMMIT:  # aiokafka does not know that a retry helps
                         raise LeaderNotAvailableError("a transaction with these offsets is open")
                     _raise_for(code, topic)

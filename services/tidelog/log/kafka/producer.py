@@ -62,8 +62,7 @@ class KafkaProducer(Producer):
         self._connection = connection
         self._admin = admin
         self._client: AIOKafkaProducer | None = None
-        # One append at a time hands over its records. aiokafka 0.14 counts the time of waiting appends again
-        # whenever one of them gets its turn, and so fails some of them at once.
+        # One append at a time connects and hands over its records, so that all of them use one client.
         self._turn = asyncio.Lock()
         self._stopping: set[asyncio.Task[None]] = set()
         self.closed = False

@@ -46,9 +46,9 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
             if client.cluster.leader_for_partition(found.tp) is None:  # only the first to add a topic waits
                 await client.force_metadata_update()
             leader = client.cluster.leader_for_partition(found.tp)
-            request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition], {})])
-            ((_, ((*_, producers, _),), _),) = (await client.send(leader, request)).topics
-            ids = [producer_id for producer_id, *_, offset, _ in producers if offset == found.offset]
+            request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition])])
+            ((_, ((*_, producers),)),) = (await client.send(leader, request)).topics
+            ids = [producer_id for producer_id, *_, offset in producers if offset == found.offset]
             if not ids:
                 return found
             found = found._replace(producer_id=ids[0])

@@ -6,12 +6,11 @@
 import struct
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping, Sequence
-from io import BytesIO
 from typing import Final
 
 from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.protocol.admin import AlterConfigsResponse_v0
-from aiokafka.protocol.api import Request, RequestHeader_v2, RequestStruct, Response, ResponseHeader_v1
+from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import (
     Array,
     Boolean,
@@ -23,7 +22,6 @@ from aiokafka.protocol.types import (
     Int64,
     Schema,
     String,
-    UnsignedVarInt32,
 )
 
 _TEXT: Final = String("utf-8")
@@ -32,31 +30,13 @@ _UUID: Final = Schema(("high", Int64), ("low", Int64))
 _SET: Final = 0
 
 
-class _Tags:
-    """The optional fields that end a structure (KIP-482). Tidelog sends none, and skips those it gets.
-
-    aiokafka 0.14 and 0.15 declare them in incompatible ways. This class and the next work with both.
-    """
-
-    @staticmethod
-    def encode(_: object) -> bytes:
-        return b"\0"
-
-    @staticmethod
-    def decode(data: BytesIO) -> None:
-        for _ in range(UnsignedVarInt32.decode(data)):
-            UnsignedVarInt32.decode(data)  # the tag, which is followed by the length of its value
-            data.read(UnsignedVarInt32.decode(data))
+def _flexible(**fields: object) -> Schema:
+    """A structure that ends with optional fields (KIP-482). Tidelog sends none, and skips those it gets."""
+    return Schema(*fields.items(), tagged_fields=())
 
 
-class _TaggedHeaders:
-    """Selects the headers for a request that has `_Tags`."""
-
-    def build_request_header(self, correlation_id: int, client_id: str) -> RequestHeader_v2:
-        return RequestHeader_v2(self, correlation_id, client_id)
-
-    def parse_response_header(self, read_buffer: BytesIO) -> ResponseHeader_v1:
-        return ResponseHeader_v1.decode(read_buffer)
+def _structs(**fields: object) -> CompactArray:
+    return CompactArray(_flexible(**fields))
 
 
 class _AlterResponse(Response):
@@ -163,52 +143,71 @@ class OffsetForLeaderEpochRequest(Request[_EpochEndStruct]):
         return request_struct_class(self._topics)
 
 
+def _first_version(key: int, asked: Schema, **answered: object) -> Callable[..., Request]:
+    """Version 0 of a request with optional fields. It takes the values of the fields in `asked`."""
+
+    class _Response(Response):
+        API_KEY, API_VERSION = key, 0
+        SCHEMA = _flexible(throttle_time_ms=Int32, **answered)
+
+    class _Struct(RequestStruct):
+        API_KEY, API_VERSION, RESPONSE_TYPE, SCHEMA = key, 0, _Response, asked
+
+    class _Request(Request[_Struct]):
+        API_KEY = key
+
+        def __init__(self, *values: object) -> None:
+            self._values = values
+
+        def build(self, request_struct_class: type[_Struct]) -> _Struct:
+            return request_struct_class(*self._values)
+
+    return _Request
+
+
+_TEXTS: Final = CompactArray(_COMPACT_TEXT)
+_NUMBERS: Final = CompactArray(Int32)
+_TOPICS: Final = _structs(name=_COMPACT_TEXT, partitions=_NUMBERS)
+
+
 class _TopicIdsResponse(Response):
     API_KEY = 3
     API_VERSION = 10
-    _BROKERS = CompactArray(
-        ("id", Int32), ("host", _COMPACT_TEXT), ("port", Int32), ("rack", _COMPACT_TEXT), ("tags", _Tags)
+    _PARTITIONS = _structs(
+        error_code=Int16,
+        partition=Int32,
+        leader=Int32,
+        leader_epoch=Int32,
+        replicas=_NUMBERS,
+        in_sync=_NUMBERS,
+        offline=_NUMBERS,
     )
-    _PARTITIONS = CompactArray(
-        ("error_code", Int16),
-        ("partition", Int32),
-        ("leader", Int32),
-        ("leader_epoch", Int32),
-        ("replicas", CompactArray(Int32)),
-        ("in_sync", CompactArray(Int32)),
-        ("offline", CompactArray(Int32)),
-        ("tags", _Tags),
-    )
-    _TOPICS = CompactArray(
-        ("error_code", Int16),
-        ("name", _COMPACT_TEXT),
-        ("id", _UUID),
-        ("is_internal", Boolean),
-        ("partitions", _PARTITIONS),
-        ("operations", Int32),
-        ("tags", _Tags),
-    )
-    SCHEMA = Schema(
-        ("throttle_time_ms", Int32),
-        ("brokers", _BROKERS),
-        ("cluster_id", _COMPACT_TEXT),
-        ("controller_id", Int32),
-        ("topics", _TOPICS),
-        ("operations", Int32),
-        ("tags", _Tags),
+    SCHEMA = _flexible(
+        throttle_time_ms=Int32,
+        brokers=_structs(id=Int32, host=_COMPACT_TEXT, port=Int32, rack=_COMPACT_TEXT),
+        cluster_id=_COMPACT_TEXT,
+        controller_id=Int32,
+        topics=_structs(
+            error_code=Int16,
+            name=_COMPACT_TEXT,
+            id=_UUID,
+            is_internal=Boolean,
+            partitions=_PARTITIONS,
+            operations=Int32,
+        ),
+        operations=Int32,
     )
 
 
-class _TopicIdsStruct(_TaggedHeaders, RequestStruct):
+class _TopicIdsStruct(RequestStruct):
     API_KEY = 3
     API_VERSION = 10
     RESPONSE_TYPE = _TopicIdsResponse
-    SCHEMA = Schema(
-        ("topics", CompactArray(("id", _UUID), ("name", _COMPACT_TEXT), ("tags", _Tags))),
-        ("allow_auto_topic_creation", Boolean),
-        ("include_cluster_operations", Boolean),
-        ("include_topic_operations", Boolean),
-        ("tags", _Tags),
+    SCHEMA = _flexible(
+        topics=_structs(id=_UUID, name=_COMPACT_TEXT),
+        allow_auto_topic_creation=Boolean,
+        include_cluster_operations=Boolean,
+        include_topic_operations=Boolean,
     )
 
 
@@ -222,41 +221,25 @@ class TopicIdsRequest(Request[_TopicIdsStruct]):
 
     def build(self, request_struct_class: type[_TopicIdsStruct]) -> _TopicIdsStruct:
         """The request in a version that the broker has."""
-        return request_struct_class([((0, 0), name, {}) for name in self._topics], False, False, False, {})
+        return request_struct_class([((0, 0), name) for name in self._topics], False, False, False)
 
 
 class _StableOffsetsResponse(Response):
     API_KEY = 9
     API_VERSION = 7
-    _PARTITIONS = CompactArray(
-        ("partition", Int32),
-        ("offset", Int64),
-        ("leader_epoch", Int32),
-        ("note", _COMPACT_TEXT),
-        ("error_code", Int16),
-        ("tags", _Tags),
+    _PARTITIONS = _structs(
+        partition=Int32, offset=Int64, leader_epoch=Int32, note=_COMPACT_TEXT, error_code=Int16
     )
-    SCHEMA = Schema(
-        ("throttle_time_ms", Int32),
-        ("topics", CompactArray(("name", _COMPACT_TEXT), ("partitions", _PARTITIONS), ("tags", _Tags))),
-        ("error_code", Int16),
-        ("tags", _Tags),
+    SCHEMA = _flexible(
+        throttle_time_ms=Int32, topics=_structs(name=_COMPACT_TEXT, partitions=_PARTITIONS), error_code=Int16
     )
 
 
-class _StableOffsetsStruct(_TaggedHeaders, RequestStruct):
+class _StableOffsetsStruct(RequestStruct):
     API_KEY = 9
     API_VERSION = 7
     RESPONSE_TYPE = _StableOffsetsResponse
-    SCHEMA = Schema(
-        ("group", _COMPACT_TEXT),
-        (
-            "topics",
-            CompactArray(("name", _COMPACT_TEXT), ("partitions", CompactArray(Int32)), ("tags", _Tags)),
-        ),
-        ("require_stable", Boolean),
-        ("tags", _Tags),
-    )
+    SCHEMA = _flexible(group=_COMPACT_TEXT, topics=_TOPICS, require_stable=Boolean)
 
 
 class StableOffsetsRequest(Request[_StableOffsetsStruct]):
@@ -266,42 +249,13 @@ class StableOffsetsRequest(Request[_StableOffsetsStruct]):
 
     def __init__(self, group: str, topic: str, partitions: Sequence[int]) -> None:
         self._group = group
-        self._topics: list[tuple[object, ...]] = [(topic, list(partitions), {})]
+        self._topics = [(topic, list(partitions))]
 
     def build(self, request_struct_class: type[_StableOffsetsStruct]) -> _StableOffsetsStruct:
         """The request in a version that the broker has."""
-        return request_struct_class(self._group, self._topics, True, {})
+        return request_struct_class(self._group, self._topics, True)
 
 
-def _structs(**fields: object) -> CompactArray:
-    return CompactArray(*fields.items(), ("tags", _Tags))
-
-
-def _first_version(key: int, asked: dict[str, object], answered: dict[str, object]) -> Callable[..., Request]:
-    """Version 0 of a request that has `_Tags`. It takes the values of the fields in `asked`."""
-
-    class _FirstResponse(Response):
-        API_KEY, API_VERSION = key, 0
-        SCHEMA = Schema(("throttle_time_ms", Int32), *answered.items(), ("tags", _Tags))
-
-    class _FirstStruct(_TaggedHeaders, RequestStruct):
-        API_KEY, API_VERSION, RESPONSE_TYPE = key, 0, _FirstResponse
-        SCHEMA = Schema(*asked.items(), ("tags", _Tags))
-
-    class _FirstRequest(Request[_FirstStruct]):
-        API_KEY = key
-
-        def __init__(self, *values: object) -> None:
-            self._values = values
-
-        def build(self, request_struct_class: type[_FirstStruct]) -> _FirstStruct:
-            return request_struct_class(*self._values, {})
-
-    return _FirstRequest
-
-
-_TEXTS: Final = CompactArray(_COMPACT_TEXT)
-_TOPICS: Final = _structs(name=_COMPACT_TEXT, partitions=CompactArray(Int32))
 _PRODUCERS: Final = _structs(
     id=Int64, epoch=Int32, sequence=Int32, timestamp=Int64, coordinator_epoch=Int32, open_offset=Int64
 )
@@ -318,13 +272,15 @@ _DESCRIBED: Final = _structs(
     topics=_TOPICS,
 )
 DESCRIBE_PRODUCERS: Final = _first_version(
-    61, {"topics": _TOPICS}, {"topics": _structs(name=_COMPACT_TEXT, partitions=_PRODUCED)}
+    61, _flexible(topics=_TOPICS), topics=_structs(name=_COMPACT_TEXT, partitions=_PRODUCED)
 )
-DESCRIBE_TRANSACTIONS: Final = _first_version(65, {"names": _TEXTS}, {"transactions": _DESCRIBED})
+DESCRIBE_TRANSACTIONS: Final = _first_version(65, _flexible(names=_TEXTS), transactions=_DESCRIBED)
 LIST_TRANSACTIONS: Final = _first_version(
     66,
-    {"states": _TEXTS, "producer_ids": CompactArray(Int64)},
-    {"error_code": Int16, "unknown_states": _TEXTS, "transactions": _LISTED},
+    _flexible(states=_TEXTS, producer_ids=CompactArray(Int64)),
+    error_code=Int16,
+    unknown_states=_TEXTS,
+    transactions=_LISTED,
 )
 
 
