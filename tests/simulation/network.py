@@ -138,7 +138,7 @@ class Connection(MemoryLog):
     async def partitions(self, topic):
         return await self.request(lambda: self._store.partitions(topic))
 
-    async def server_time(self):
+    async def server_time(self, _):
         return None if self.network.has_markers else from_seconds(await self.request(self.network.clock))
 
     async def start_offset(self, tp):

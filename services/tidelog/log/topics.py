@@ -112,6 +112,10 @@ class Topics:
         """The transactional id of the engine that owns a partition."""
         return f"{self.prefix}-engine-{partition}"
 
+    def clock_transactional_id(self, partition: int) -> str:
+        """The transactional id with which the owner of a partition reads the server's clock."""
+        return f"{self.transactional_id(partition)}-clock"
+
     def client_transactional_id(self, client_id: str) -> str:
         """The transactional id of a client, for atomic batches."""
         return f"{self.prefix}-{client_id}"

@@ -25,7 +25,7 @@ async def complaints(house, clock=wall_clock):
     return [finding.message for finding in problems(await check_clocks(context))]
 
 
-@pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
+@pytest.mark.parametrize("cluster", ["postgres", "kafka"], indirect=True)
 async def test_an_engine_is_named_until_its_clock_is_corrected(house):
     async with house.running():
         await house.ask(enqueue("q/earlier", command_id="0"))

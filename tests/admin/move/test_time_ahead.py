@@ -22,7 +22,7 @@ def wrong_clock():
 
 
 async def enqueue_in_the_future(address, topics):
-    async def server_time():
+    async def server_time(_):
         return wrong_clock()
 
     async with await open_log(address) as log:

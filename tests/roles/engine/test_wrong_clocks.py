@@ -1,22 +1,21 @@
 """The clock of an engine's host disagrees with that of the log's server."""
 
 import pytest
-from aiokafka.admin import AIOKafkaAdminClient
-from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
+from aiokafka.errors import IncompatibleBrokerVersion
 from tests.at_work import at_work
 from tests.core.playing import claim, enqueue
-from tests.log.conformance.cluster import WallClock
+from tests.log.conformance.cluster import WallClock, read_to_end
 from tests.providers.waiting import until
 from tests.roles.engine.house import House
 
-from tidelog.log.port import NewRecord, OutcomeUnknown
+from tidelog.log.kafka.patches.requests import DESCRIBE_TRANSACTIONS
 from tidelog.roles.engine import checked_clock
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, format_instant, from_seconds, parse_instant
 
 HOUR = 3_600
 YEAR = 365 * 24 * HOUR
-on_postgres = pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
+on_real_logs = pytest.mark.parametrize("cluster", ["postgres", "kafka"], indirect=True)
 on_kafka = pytest.mark.parametrize("cluster", ["kafka"], indirect=True)
 
 
@@ -31,11 +30,15 @@ def host(house):
 def server(house):
     """The clock of the server, for an engine on `house.log`."""
 
-    async def server_time():
+    async def server_time(_):
         return from_seconds(clock())
 
     clock, house.log.server_time = WallClock(), server_time
     return clock
+
+
+def in_seconds(seconds):
+    return format_instant(wall_clock() + seconds * SECOND)
 
 
 async def hours_ahead(house, key):
@@ -45,7 +48,7 @@ async def hours_ahead(house, key):
     return round((parse_instant((await house.transitions())[-1]["at"]) - wall_clock()) / SECOND / HOUR)
 
 
-@on_postgres
+@on_real_logs
 @pytest.mark.parametrize("jump", [YEAR, -YEAR])
 async def test_a_jump_is_not_believed_even_after_a_restart(house, host, caplog, jump):
     async with house.running():
@@ -63,7 +66,7 @@ async def test_a_jump_is_not_believed_even_after_a_restart(house, host, caplog, 
     assert "half speed" not in caplog.text
 
 
-@on_postgres
+@on_real_logs
 async def test_a_new_partition_does_not_begin_in_the_future(house, host):
     host.advance(YEAR)
     async with house.running():
@@ -109,43 +112,61 @@ async def test_a_jump_of_the_servers_clock_changes_nothing(house, server, caplog
     assert "half speed" not in caplog.text
 
 
+@on_real_logs
+@pytest.mark.parametrize("error", [1_200, -1_200, YEAR])
+async def test_an_engine_with_a_wrong_clock_takes_over_and_moves_no_job(house, host, error):
+    async with house.running():
+        await house.ask(enqueue("q/delayed", due_time=in_seconds(900), command_id="delayed"))
+    host.advance(error)
+    async with house.running():
+        await house.ask(enqueue("q/code", deadline=in_seconds(300), command_id="code"))
+        await house.ask(claim("q", "w", max_jobs=2, command_id="claim"))
+        await house.until_step("leased q/code")
+    assert await house.steps() == ["enqueued q/delayed", "enqueued q/code", "leased q/code"]
+    assert abs(parse_instant((await house.transitions())[-1]["at"]) - wall_clock()) < 45 * SECOND
+
+
 @on_kafka
-async def test_kafka_refuses_a_jump_that_was_corrected_before_the_next_commit(house, caplog):
+async def test_records_get_the_time_of_the_clock_that_is_believed(house, host, server):
+    """aiokafka takes this process's real time, which after the jump is that of the wrong clock."""
+    host.advance(-2 * HOUR)
+    server.advance(-2 * HOUR)
+    async with house.running(house.log):
+        host.advance(2 * HOUR)
+        assert await hours_ahead(house, "a") == -2
+    for topic in (house.topics.transitions, house.topics.state):
+        last = (await read_to_end(house.log, topic))[-1]
+        assert abs(last.written_at / 1_000 - server()) < 45
+
+
+@on_kafka
+async def test_a_broker_that_does_not_tell_its_time_still_refuses_a_jump(house, caplog, monkeypatch):
+    """The jump is corrected before the next commit."""
+
+    def unknown_request(*_):
+        raise IncompatibleBrokerVersion
+
+    monkeypatch.setattr(DESCRIBE_TRANSACTIONS, "prepare", unknown_request)
     errors = []
     house.clock = lambda: wall_clock() + (errors.pop() if errors else 0)
     async with house.running():
         errors += [YEAR * SECOND] * 20
         await until(lambda: not errors)
         assert await hours_ahead(house, "a") == 0
+    assert caplog.text.count("cannot compare its clock") == 1
     assert "Check NTP on this host and on the brokers" in caplog.text
 
 
 @on_kafka
-@pytest.mark.long
-async def test_a_healthy_engine_takes_over_from_one_whose_times_kafka_refuses(house, host, kafka, caplog):
-    """The topics have the settings that docs/production.md recommends."""
-    limits = {
-        house.topics.state: {"cleanup.policy": "compact", "message.timestamp.after.max.ms": "60000"},
-        house.topics.commands: {"message.timestamp.before.max.ms": "86400000"},
-    }
-    admin = AIOKafkaAdminClient(bootstrap_servers=kafka.address)
-    await admin.start()
-    try:
-        await admin.alter_configs(
-            [ConfigResource(ConfigResourceType.TOPIC, *each) for each in limits.items()]
-        )
-    finally:
-        await admin.close()
+async def test_a_healthy_engine_takes_over_from_one_whose_times_kafka_refuses(house, host, caplog):
+    """A new partition follows a host that is some hours ahead."""
+    host.advance(2 * HOUR)
     healthy = await house.engine()
     healthy.clock = wall_clock
-    async with house.running(), at_work(healthy):
-        await until(lambda: healthy.is_ready)
-        host.advance(0.75 * HOUR)
-        assert await hours_ahead(house, "a") == 0
-        assert healthy.serving == {0}
-    assert "leaves it to any other engine" in caplog.text
-    with pytest.raises(OutcomeUnknown, match="Check NTP"):
-        await house.append(NewRecord(house.topics.commands, 0, b"q", b"{}", written_at=1))
+    async with at_work(await house.engine()):
+        await until(lambda: "leaves it to any other engine" in caplog.text)
+        async with at_work(healthy):
+            assert await hours_ahead(house, "a") == 0
 
 
 @pytest.mark.parametrize("lag", [HOUR, 2 * HOUR])
@@ -181,7 +202,7 @@ async def test_a_wrong_clock_at_a_takeover_moves_no_job(cluster, wrong, error, b
     """The queue `work` is in the first partition, and `far` in the second."""
     house, true, errors = await House.build(cluster, partitions=2), WallClock(), {"host": 0, "server": 0}
 
-    async def server_time():
+    async def server_time(_):
         return from_seconds(true() + errors["server"])
 
     house.clock, house.log.server_time = lambda: from_seconds(true() + errors["host"]), server_time

@@ -93,7 +93,7 @@ _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTo
 _REFUSED: Final = frozenset(
     {InvalidConfigurationError.errno, InvalidRequestError.errno, PolicyViolationError.errno}
 )
-_UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
+UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
 """What aiokafka raises if a broker lacks a request, or our version of it."""
 _CONSUMER_GROUPS: Final = frozenset({"consumer", ""})
 """A group has no protocol until a member joins. A mirror or Kafka's tools may set its offsets before."""
@@ -144,7 +144,7 @@ class KafkaAdmin:
 
     async def led_partitions(self, names: Sequence[str]) -> list[TopicPartition]:
         """The partitions that have a leader, of the topics that exist and that this user may describe."""
-        topics = await self._retry("looking up the topics", lambda: self._request_metadata(names))
+        topics = await self.retry("looking up the topics", lambda: self._request_metadata(names))
         parts = ((name, part) for name, topic in topics.items() for part in topic["partitions"])
         return [TopicPartition(name, part["partition"]) for name, part in parts if part["leader"] >= 0]
 
@@ -154,16 +154,16 @@ class KafkaAdmin:
         async def request() -> dict[str, str]:
             try:
                 response = await self._send(TopicIdsRequest(names))
-            except _UNSUPPORTED:
+            except UNSUPPORTED:
                 return dict.fromkeys(await self._request_metadata(names), "")
             found: dict[str, str] = {}
             for code, name, topic_id, *_ in response.topics:
                 if code not in _UNKNOWN_TOPIC:
-                    _raise_for(code, name)
+                    raise_for(code, name)
                     found[name] = format_topic_id(topic_id)
             return found
 
-        return await self._retry(f"looking up the topics {', '.join(names)}", request)
+        return await self.retry(f"looking up the topics {', '.join(names)}", request)
 
     async def check_partitions(self, tps: Collection[TopicPartition]) -> None:
         """Raise `UnknownTopic` for a partition that does not exist."""
@@ -223,7 +223,7 @@ class KafkaAdmin:
             configs = await self._request_configs(list(topics))
             return {name: describe_topic(name, topics[name]["partitions"], configs[name]) for name in topics}
 
-        return await self._retry(f"describing the topics {', '.join(names)}", request)
+        return await self.retry(f"describing the topics {', '.join(names)}", request)
 
     async def set_retention(self, topic: str, seconds: float | None) -> None:
         """As `Log.set_retention`."""
@@ -233,14 +233,14 @@ class KafkaAdmin:
         async def alter(changes: Mapping[str, str]) -> _Result:
             try:
                 response = await self._send(IncrementalAlterConfigsRequest(topic, changes))
-            except _UNSUPPORTED:
+            except UNSUPPORTED:
                 raise LogError(
                     f"{self._connection.address} cannot change single settings of a topic. Set retention.ms"
                     f" of {topic!r} with the tools of its provider."
                 ) from None
             ((code, message, *_),) = response.resources
             if for_code(code).retriable:
-                _raise_for(code, message)
+                raise_for(code, message)
             return _Result(code, message)
 
         async def request() -> None:
@@ -256,7 +256,7 @@ class KafkaAdmin:
             if (await self._read_configs([topic]))[topic][RETENTION] != configs[RETENTION]:
                 raise LeaderNotAvailableError("a broker does not have the new retention yet")
 
-        await self._retry(f"changing the retention of {topic!r}", request)
+        await self.retry(f"changing the retention of {topic!r}", request)
 
     async def partition_bytes(self, topic: str) -> list[int] | None:
         """As `Log.partition_bytes`: the largest replica of each partition."""
@@ -267,14 +267,14 @@ class KafkaAdmin:
             for broker in (await self._send(MetadataRequest([]))).brokers:
                 try:
                     response = await self._send(DescribeLogDirsRequest(topic, numbers), broker[0])
-                except _UNSUPPORTED:
+                except UNSUPPORTED:
                     return None
                 for _code, _path, topics in response.folders:
                     for number, size, *_ in dict(topics).get(topic, ()):
                         sizes[number] = max(size, sizes.get(number, 0))
             return [sizes.get(number, 0) for number in numbers] if sizes else None
 
-        return await self._retry(f"reading the size of {topic!r}", request)
+        return await self.retry(f"reading the size of {topic!r}", request)
 
     async def groups(self, prefix: str) -> list[GroupDescription]:
         """As `Log.groups`."""
@@ -284,7 +284,7 @@ class KafkaAdmin:
             names: set[str] = set()
             for broker in metadata.brokers:
                 response = await self._send(ListGroupsRequest(), broker[0])
-                _raise_for(response.error_code, "listing groups")
+                raise_for(response.error_code, "listing groups")
                 names |= {
                     name
                     for name, kind, *_ in response.groups
@@ -294,7 +294,7 @@ class KafkaAdmin:
                 await self._check_coordinators({broker[0] for broker in metadata.brokers})
             return await gather(self._describe_group(name) for name in sorted(names))
 
-        return await self._retry(f"describing the consumer groups {prefix}*", request)
+        return await self.retry(f"describing the consumer groups {prefix}*", request)
 
     async def committed(self, group: str, topic: str) -> GroupOffsets:
         """As `Log.committed`."""
@@ -303,18 +303,18 @@ class KafkaAdmin:
         async def request() -> GroupOffsets:
             coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, group)
             response = await self._send(StableOffsetsRequest(group, topic, numbers), coordinator)
-            _raise_for(response.error_code, group)
+            raise_for(response.error_code, group)
             found: dict[TopicPartition, Committed] = {}
             for _, partitions in response.topics:
                 for number, offset, _, note, code in partitions:
                     if code == _UNSTABLE_OFFSET_COMMIT:  # aiokafka does not know that a retry helps
                         raise LeaderNotAvailableError("a transaction with these offsets is open")
-                    _raise_for(code, topic)
+                    raise_for(code, topic)
                     if offset >= 0:
                         found[TopicPartition(topic, number)] = Committed(offset, note or "")
             return found
 
-        return await self._retry(f"reading the offsets of the group {group!r}", request)
+        return await self.retry(f"reading the offsets of the group {group!r}", request)
 
     async def delete_group(self, name: str) -> None:
         """As `Log.delete_group`."""
@@ -324,10 +324,10 @@ class KafkaAdmin:
             response = await self._send(DeleteGroupsRequest([name]), coordinator)
             ((_, code),) = response.results
             if code not in (GroupIdNotFound.errno, NonEmptyGroup.errno):
-                _raise_for(code, name)
+                raise_for(code, name)
             return int(code)
 
-        if await self._retry(f"deleting the consumer group {name!r}", request) == NonEmptyGroup.errno:
+        if await self.retry(f"deleting the consumer group {name!r}", request) == NonEmptyGroup.errno:
             raise group_in_use(name)
 
     async def remove_members(self, group: str, prefix: str) -> None:
@@ -339,7 +339,7 @@ class KafkaAdmin:
                 if member.id.startswith(prefix):  # if this is refused, its session expires
                     await self._send(LeaveGroupRequest(group, member.id), coordinator)
 
-        await self._retry(f"removing a dead member from the group {group!r}", request)
+        await self.retry(f"removing a dead member from the group {group!r}", request)
 
     async def _find_missing(self, by_name: Mapping[str, TopicSpec]) -> list[str]:
         """The names of the topics that do not exist. Raises `TopicMismatch` for one that differs."""
@@ -461,7 +461,7 @@ class KafkaAdmin:
             if temporary is not None:
                 raise temporary
 
-        await self._retry(f"creating the topics {', '.join(spec.name for spec in topics)}", request)
+        await self.retry(f"creating the topics {', '.join(spec.name for spec in topics)}", request)
         return results
 
     async def _count_brokers(self) -> int:
@@ -471,7 +471,7 @@ class KafkaAdmin:
                 raise LeaderNotAvailableError("the cluster has no broker")
             return len(brokers)
 
-        return await self._retry("counting the brokers", request)
+        return await self.retry("counting the brokers", request)
 
     async def _count_partitions(self, names: Sequence[str]) -> dict[str, int]:
         """The partition counts of the topics that exist. Waits until each partition has a leader."""
@@ -480,10 +480,10 @@ class KafkaAdmin:
             topics = await self._request_metadata(names)
             for name, topic in topics.items():
                 for code in {topic["error_code"], *(part["error_code"] for part in topic["partitions"])}:
-                    _raise_for(code, name)
+                    raise_for(code, name)
             return {name: len(topic["partitions"]) for name, topic in topics.items()}
 
-        return await self._retry(f"looking up the topics {', '.join(names)}", request)
+        return await self.retry(f"looking up the topics {', '.join(names)}", request)
 
     async def _request_metadata(self, names: Sequence[str]) -> dict[str, _Topic]:
         """The topics that exist, even if they have errors."""
@@ -494,7 +494,7 @@ class KafkaAdmin:
     async def _read_configs(self, names: Sequence[str]) -> dict[str, Mapping[str, str]]:
         """The settings of topics that exist."""
         action = f"reading the settings of the topics {', '.join(names)}"
-        return await self._retry(action, lambda: self._request_configs(names))
+        return await self.retry(action, lambda: self._request_configs(names))
 
     async def _request_configs(self, names: Sequence[str]) -> dict[str, Mapping[str, str]]:
         if not names:
@@ -503,7 +503,7 @@ class KafkaAdmin:
         response = await self._send(DescribeConfigsRequest(resources))
         found: dict[str, Mapping[str, str]] = {}
         for code, message, _type, name, entries in response.resources:
-            _raise_for(code, message)
+            raise_for(code, message)
             found[name] = {entry[0]: entry[1] for entry in entries if entry[1] is not None}
         return found
 
@@ -518,14 +518,14 @@ class KafkaAdmin:
         coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, name)
         response = await self._send(DescribeGroupsRequest([name]), coordinator)
         ((code, _name, state, _kind, _protocol, members, *_),) = response.groups
-        _raise_for(code, name)
+        raise_for(code, name)
         response = await self._send(OffsetFetchRequest(name, None), coordinator)
-        _raise_for(response.error_code, name)
+        raise_for(response.error_code, name)
         committed: dict[TopicPartition, int] = {}
         notes: dict[TopicPartition, str] = {}
         for topic, partitions in response.topics:
             for partition, offset, note, code in partitions:
-                _raise_for(code, name)
+                raise_for(code, name)
                 if offset >= 0:
                     committed[TopicPartition(topic, partition)] = offset
                     if note:
@@ -536,7 +536,7 @@ class KafkaAdmin:
         """Send a request to a broker, by default to any."""
         return await (self._client.ask_any(request) if broker is None else self._client.send(broker, request))
 
-    async def _retry(self, action: str, request: Callable[[], Awaitable[_T]]) -> _T:
+    async def retry(self, action: str, request: Callable[[], Awaitable[_T]]) -> _T:
         """Repeat a request after temporary errors, until the time is up or the log is closed."""
         last: KafkaError | None = None
         try:
@@ -550,6 +550,8 @@ class KafkaAdmin:
                         if not error.retriable:
                             raise self._connection.unavailable(action, error) from error
                         last = error
+                    except NotImplementedError as error:  # a broker lacks our version of the request
+                        raise self._connection.unavailable(action, error) from error
                     await asyncio.sleep(_RETRY_SECONDS)
         except TimeoutError:
             # The client is shared, so any other refusal that it remembers may be that of another request.
@@ -561,7 +563,8 @@ def _period(seconds: float | None) -> str:
     return "forever" if seconds is None else f"for {format_seconds(seconds)}"
 
 
-def _raise_for(code: int, detail: object) -> None:
+def raise_for(code: int, detail: object) -> None:
+    """Raise the `KafkaError` of a code in a response, if it is one."""
     if code != _NO_ERROR:
         raise for_code(code)(detail)
 

@@ -6,8 +6,9 @@ from functools import partial
 from typing import TypeVar, cast
 
 from tidelog.log.epochs import EpochLog
-from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.connection import Connection, stop
+from tidelog.log.kafka.admin import UNSUPPORTED, KafkaAdmin
+from tidelog.log.kafka.clock import read_clock
+from tidelog.log.kafka.connection import Connection, logger, stop
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication
 from tidelog.log.kafka.patches.client import BrokerClient
@@ -23,6 +24,7 @@ from tidelog.log.port import (
     Isolation,
     Log,
     LogDescription,
+    LogError,
     Member,
     OpenTransaction,
     Producer,
@@ -32,7 +34,8 @@ from tidelog.log.port import (
     TopicSpec,
     Writer,
 )
-from tidelog.util.clock import gather
+from tidelog.util.clock import Reminder, gather
+from tidelog_events.instants import Instant
 
 _Child = TypeVar("_Child", KafkaProducer, KafkaWriter, KafkaReader, KafkaMember)
 
@@ -50,6 +53,7 @@ class KafkaLog(Log, EpochLog):
         self._offsets = KafkaOffsets(connection)
         # Strong references: a client that is only garbage collected leaves its tasks and connections behind.
         self._children: list[KafkaProducer | KafkaWriter | KafkaReader | KafkaMember] = []
+        self._clock_reminder = Reminder()
         self._closed = False
 
     @classmethod
@@ -88,6 +92,21 @@ class KafkaLog(Log, EpochLog):
     async def partitions(self, topic: str) -> int:
         self._check_open()
         return await self._admin.partitions(topic)
+
+    async def server_time(self, transactional_id: str) -> Instant | None:
+        self._check_open()
+        cause = "It does not tell when a transaction began."
+        try:
+            read = partial(read_clock, self._client, transactional_id)
+            if (now := await self._admin.retry("reading the clock", read)) is not None:
+                return now
+        except LogError as error:
+            if not error.is_denied and not isinstance(error.__cause__, UNSUPPORTED):
+                raise
+            cause = str(error)
+        message = "This engine cannot compare its clock with that of %s, so a wrong clock would move jobs. %s"
+        logger.log(self._clock_reminder.log_level, message, self.address, cause)
+        return None
 
     async def fingerprint(self, topic: str) -> str | None:
         return (await self.topic_ids([topic])).get(topic) or None

@@ -3,8 +3,6 @@
 A partition's time never goes back, so a single reading that is a year ahead would do harm for years. So the
 log's server must confirm the host's clock, at a takeover and after each jump. The monotonic clock alone could
 not do that, because it stands still while a laptop sleeps.
-
-Postgres tells its time. Kafka does not, but it refuses a transaction with a timestamp that is too far ahead.
 """
 
 import logging
@@ -16,6 +14,7 @@ from tidelog.core.changelog import POSITION_KEY, saved_position
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
 from tidelog.log.tail import newest_records
+from tidelog.log.topics import Topics
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
 from tidelog.util.formatting import ahead_or_behind, span
 from tidelog_events.instants import SECOND, Instant
@@ -63,11 +62,13 @@ class CheckedClock:
     server's if only that continues the newest decision of any partition, and the host's if not.
     """
 
-    def __init__(self, host: Clock, log: Log, state: TopicPartition, last_decision: Instant) -> None:
-        self._host, self._log, self._state = host, log, state
+    def __init__(self, host: Clock, log: Log, topics: Topics, partition: int, last_decision: Instant) -> None:
+        self._host, self._log, self._state = host, log, TopicPartition(topics.state, partition)
+        self._transactional_id = topics.clock_transactional_id(partition)
         self._now, self._read_at = last_decision, _monotonic()
         self._highest = 0
         self._check_at = -inf
+        self._has_jumped = False
         # The differences from the monotonic clock at the last check. The server's is set if it is believed.
         self._host_offset = inf
         self._server_offset: int | None = None
@@ -78,7 +79,8 @@ class CheckedClock:
     def __call__(self) -> Instant:
         """The time."""
         host, monotonic = self._host(), _monotonic()
-        if self._has_server_time and abs(host - monotonic - self._host_offset) > _MIN_JUMP:
+        self._has_jumped = self._has_server_time and abs(host - monotonic - self._host_offset) > _MIN_JUMP
+        if self._has_jumped:
             self._check_at = -inf
         else:
             self._advance(host, monotonic)
@@ -99,7 +101,7 @@ class CheckedClock:
         if self._read_at < self._check_at:
             return False
         asked_at = _monotonic()
-        earliest = await self._log.server_time()
+        earliest = await self._log.server_time(self._transactional_id)
         host, monotonic = self._host(), _monotonic()
         had_agreed, self._has_server_time = self._disagreement is None, earliest is not None
         self._host_offset, self._check_at = host - monotonic, inf
@@ -165,13 +167,17 @@ class CheckedClock:
                     case {"worker_id": str(worker)} if worker.isprintable():
                         self._workers[worker[:_MAX_NAME]] = clock
 
-    def stamp(self, position: NewRecord) -> NewRecord:
-        """Prepare the record of the partition's position, which each transaction has.
+    def stamp(self, records: list[NewRecord]) -> None:
+        """Prepare the records of a transaction, of which the last one is the partition's position.
 
-        Its timestamp is the highest reading so far. So Kafka also refuses the transaction if the host's clock
-        was corrected before the commit.
+        Records get the host's time by default. If that is not believed, Kafka would refuse them, or expire
+        them at the wrong time, so they get the time of this clock instead. The position gets the highest
+        reading so far, so that brokers which do not tell their time can still refuse a corrected jump.
         """
-        self()
+        now = self()
+        if self._server_offset is not None or self._has_jumped:
+            records[:] = [record._replace(written_at=now // 1_000) for record in records]
+        position = records[-1]
         headers = position.headers
         if (clocks := self._disagreement) is not None:
             lead = clocks.own - clocks.other if self._server_offset is None else 0
@@ -180,4 +186,4 @@ class CheckedClock:
             recent = [one for one in self._workers.items() if one[1].other > self._now - WORKER_NAMED_FOR]
             self._workers = dict(recent[-_MAX_WORKERS:])
             headers += tuple(clock.header(worker) for worker, clock in self._workers.items())
-        return NewRecord(*position[:4], headers, self._highest // 1_000)
+        records[-1] = NewRecord(*position[:4], headers, self._highest // 1_000)
