@@ -267,7 +267,7 @@ class TidelogSend(Tidelog):
 class TidelogKafka(Tidelog):
     """With its log in Kafka."""
 
-    guarantees = f"{Tidelog.guarantees} The broker flushes each write to Tidelog's topics."
+    guarantees = f"{Tidelog.guarantees} The broker flushes each write."
     uses_kafka = True
 
 
@@ -286,6 +286,8 @@ class TidelogKafkaUnflushed(TidelogKafka):
 
         if not hasattr(kafka, "FLUSH"):  # releases before 0.12.0 never flush
             return
+        from tidelog.log.kafka.patches.requests import IncrementalAlterConfigsRequest
+
         resources = []
         for spec in Topics(Path(setup.folder).name).specs():
             configs = kafka.topic_configs(spec, factor=1, min_insync=1)
@@ -295,6 +297,9 @@ class TidelogKafkaUnflushed(TidelogKafka):
         await admin.start()
         try:
             responses = await admin.alter_configs(resources)
+            for name in ("__transaction_state", "__consumer_offsets"):  # their other settings must stay
+                never = IncrementalAlterConfigsRequest(name, {kafka.FLUSH: str(2**63 - 1)})
+                await admin._send_request(never)  # noqa: SLF001
         finally:
             await admin.close()
         if any(code for response in responses for code, *_ in response.resources):

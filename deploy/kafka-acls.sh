@@ -37,6 +37,7 @@ engine)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.commands" --topic "$prefix.links" --topic "$prefix.transitions" --topic "$prefix.state" --group "$prefix-engine"
     allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.links" --topic "$prefix.transitions" --topic "$prefix.state" --topic "$prefix.replies" --topic "$prefix.rejects"
+    allow "$@" --operation Delete --resource-pattern-type literal --topic "$prefix.commands" --topic "$prefix.links"
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Write --resource-pattern-type prefixed --transactional-id "$prefix-engine-"
     ;;
@@ -70,14 +71,17 @@ operator)
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Delete --resource-pattern-type prefixed --group "$prefix-observer-" --group "$prefix-redrive-"
     allow "$@" --operation Write --resource-pattern-type prefixed --transactional-id "$prefix-client-"
-    allow "$@" --operation Describe --resource-pattern-type literal --cluster --group '*'
+    allow "$@" --operation Describe --resource-pattern-type literal --cluster --group '*' --topic __transaction_state --topic __consumer_offsets
+    allow "$@" --operation DescribeConfigs --resource-pattern-type literal --topic __transaction_state --topic __consumer_offsets
     ;;
 admin)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-"
     allow "$@" --operation Create --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.transitions" --topic "$prefix.state" --topic "$prefix.observer-dead-letters"
-    allow "$@" --operation AlterConfigs --resource-pattern-type literal --topic "$prefix.transitions" --topic "$prefix.observer-dead-letters"
+    allow "$@" --operation AlterConfigs --resource-pattern-type literal --topic "$prefix.commands" --topic "$prefix.links" --topic "$prefix.transitions" --topic "$prefix.observer-dead-letters"
+    allow "$@" --operation Describe --resource-pattern-type literal --topic __transaction_state --topic __consumer_offsets
+    allow "$@" --operation DescribeConfigs --resource-pattern-type literal --topic __transaction_state --topic __consumer_offsets
     ;;
 move)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."
@@ -85,8 +89,9 @@ move)
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Read --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-observer-" --group "$prefix-redrive-"
     allow "$@" --operation Write --resource-pattern-type prefixed --topic "$prefix." --transactional-id "$prefix-engine-"
-    allow "$@" --operation Describe --resource-pattern-type literal --group "$prefix-engine"
+    allow "$@" --operation Describe --resource-pattern-type literal --group "$prefix-engine" --topic __transaction_state --topic __consumer_offsets
     allow "$@" --operation Write --resource-pattern-type literal --transactional-id "$prefix-move"
+    allow "$@" --operation DescribeConfigs --resource-pattern-type literal --topic __transaction_state --topic __consumer_offsets
     ;;
 *) usage ;;
 esac

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from tidelog.log.topics import KAFKA_TOPICS
+
 ROOT: Final = Path(__file__).parents[1]
 MANUAL: Final = ROOT / "docs" / "reference" / "kafka-acls.md"
 SCRIPT: Final = ROOT / "deploy" / "kafka-acls.sh"
@@ -26,6 +28,7 @@ class Role:
         runs: the processes and commands that it is for, in Markdown.
         transactions: the transactional ids on which it has `Write`.
         sees_cluster: whether it has `Describe` on the cluster and on the groups of others.
+        sees_kafka_topics: whether it has `Describe` and `DescribeConfigs` on Kafka's own topics.
     """
 
     runs: str
@@ -33,6 +36,7 @@ class Role:
     groups: _Grants = field(default_factory=dict)
     transactions: str = ""
     sees_cluster: bool = False
+    sees_kafka_topics: bool = False
 
 
 ROLES: Final[Mapping[str, Role]] = {
@@ -48,6 +52,7 @@ ROLES: Final[Mapping[str, Role]] = {
         {
             "Read": "commands links transitions state",
             "Write": "links transitions state replies rejects",
+            "Delete": "commands links",
             "DescribeConfigs": "*",
         },
         {"Read": "engine"},
@@ -83,6 +88,7 @@ ROLES: Final[Mapping[str, Role]] = {
         {"Read": "observer-* redrive-*", "Delete": "observer-* redrive-*"},
         "client-*",
         sees_cluster=True,
+        sees_kafka_topics=True,
     ),
     "admin": Role(
         "`init`, `retention`",
@@ -90,15 +96,17 @@ ROLES: Final[Mapping[str, Role]] = {
             "Create": "*",
             "DescribeConfigs": "*",
             "Read": "transitions state observer-dead-letters",
-            "AlterConfigs": "transitions observer-dead-letters",
+            "AlterConfigs": "commands links transitions observer-dead-letters",
         },
         {"Describe": "*"},
+        sees_kafka_topics=True,
     ),
     "move": Role(
         "`move-log`; `restore`, with the prefixes of its source and its target",
         {"Create": "*", "DescribeConfigs": "*", "Read": "*", "Write": "*"},
         {"Read": "observer-* redrive-*", "Describe": "engine"},
         "engine-* move",
+        sees_kafka_topics=True,
     ),
 }
 
@@ -147,7 +155,10 @@ def table() -> str:
         groups = cell(role.groups)
         if role.sees_cluster:
             groups += "; Describe: the cluster, and every group in it"
-        cells = (f"`{name}`", role.runs, cell(role.topics), groups, names(role.transactions))
+        topics = cell(role.topics)
+        if role.sees_kafka_topics:
+            topics += "; Describe and DescribeConfigs: Kafka's own"
+        cells = (f"`{name}`", role.runs, topics, groups, names(role.transactions))
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
@@ -184,6 +195,11 @@ def _calls(role: Role) -> Iterator[str]:
                 resources.setdefault((operation, pattern), []).append(resource)
     if role.sees_cluster:
         resources["Describe", "literal"] = ["--cluster", "--group '*'"]
+    if role.sees_kafka_topics:
+        for operation in ("Describe", "DescribeConfigs"):
+            resources.setdefault((operation, "literal"), []).extend(
+                f"--topic {name}" for name in KAFKA_TOPICS
+            )
     for (operation, pattern), named in resources.items():
         yield f"--operation {operation} --resource-pattern-type {pattern} {' '.join(named)}"
 

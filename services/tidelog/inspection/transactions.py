@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.log.port import Log, LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Reminder
 from tidelog.util.formatting import first_few, seconds
-from tidelog.util.shell import plain
+from tidelog.util.shell import plain, suggest_words
 
 if TYPE_CHECKING:
     from tidelog.log.topics import Topics
@@ -17,9 +17,6 @@ if TYPE_CHECKING:
 LONG_SECONDS: Final = 10.0
 """A transaction is reported if it stays open for this long. Tidelog's own take milliseconds."""
 TRANSACTION_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#a-transaction-stays-open"
-TRANSACTION_ADVICE: Final = (
-    "Let its producer commit, or restart that producer. More workers or engines do not help."
-)
 
 _logger: Final = logging.getLogger("tidelog.engine")
 
@@ -36,6 +33,24 @@ def describe_open(found: Sequence[OpenTransaction]) -> str:
     return (
         f"an open transaction holds back all later records of {where}. It has been open for at least "
         f"{seconds(oldest.seconds)}, and belongs to {producer}"
+    )
+
+
+def advice_for(found: Sequence[OpenTransaction]) -> str:
+    """How to end the transactions."""
+    hanging = [each for each in found if each.is_hanging]
+    if not hanging:
+        return (
+            "Let its producer commit, or restart that producer. If the transaction outlasts that, look for it"
+            " with `find-hanging` of kafka-transactions.sh. More workers or engines do not help."
+        )
+    (topic, partition), offset, *_ = hanging[0]
+    where = ("--topic", topic, "--partition", str(partition), "--start-offset", str(offset))
+    abort = suggest_words("kafka-transactions.sh", "--bootstrap-server", "BROKER", "abort", *where)
+    others = " Do the same for each one that its `find-hanging` lists." if len(hanging) > 1 else ""
+    return (
+        "Kafka has forgotten a transaction, as after a power failure, so no restart ends it."
+        f" Run {abort}.{others}"
     )
 
 
@@ -78,7 +93,7 @@ class TransactionWatch:
             began = {each[:2]: min(now - each.seconds, began.get(each[:2], now)) for each in found}
             self.found = [each._replace(seconds=now - began[each[:2]]) for each in found]
             if found:
-                text = f"{describe_open(self.found)}. {TRANSACTION_ADVICE}"
+                text = f"{describe_open(self.found)}. {advice_for(self.found)}"
                 _logger.log(reminder.log_level, "Readers wait, because %s See %s.", text, TRANSACTION_RUNBOOK)
             else:
                 await asyncio.sleep(self._seconds)

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from math import inf
 
@@ -20,6 +20,16 @@ DEFAULT_PREFIX = "tidelog"
 DEFAULT_PARTITIONS = 12
 _HOUR = 3_600.0
 _WEEK = 7 * 24 * _HOUR
+DECIDED_SECONDS = _WEEK
+"""How long `commands` and `links` keep the records that an engine has decided."""
+INPUT_RETENTIONS = tuple(days * 24 * _HOUR for days in (89, 29, 13))
+"""The retention of these topics on Kafka: the first that the cluster accepts. It is finite, so that they
+stay bounded if no engine trims them. Each is a day below a usual limit of clusters, which also tells it from
+the round numbers that operators choose."""
+KAFKA_TOPICS = ("__transaction_state", "__consumer_offsets")
+"""The topics in which Kafka's coordinators keep their state."""
+NEVER_FLUSH = 2**63 - 1
+"""The default of `flush.messages`."""
 _USUAL_HOURS = (1, 2, 3, 6, 12, *(24 * days for days in (1, 2, 3, 4, 5, 6, 7, 10, 14, 21, 30, 90)))
 """Retentions to offer to a cluster with a policy. Kafka has no request that returns a policy's bounds."""
 _CHECK_SECONDS = 0.5
@@ -132,8 +142,8 @@ class Topics:
     ) -> list[TopicSpec]:
         """All topics. `commands`, `links`, `transitions` and `state` have the same partition count."""
         return [
-            _expiring(self.commands, partitions, _WEEK),
-            _expiring(self.links, partitions, _WEEK),
+            replace(_expiring(self.commands, partitions, DECIDED_SECONDS), is_input=True),
+            replace(_expiring(self.links, partitions, DECIDED_SECONDS), is_input=True),
             TopicSpec(self.transitions, partitions),
             TopicSpec(self.state, partitions, cleanup=Cleanup.COMPACT),
             _expiring(self.replies, reply_partitions, _HOUR),
@@ -167,9 +177,6 @@ class TopicSetting(Enum):
     MIN_INSYNC = "min.insync.replicas"
     FLUSH = "flush.messages"
 
-
-_KAFKA_NEVER = 2**63 - 1
-"""The default of `flush.messages`."""
 
 FIXED_SETTINGS = frozenset({TopicSetting.PARTITIONS, TopicSetting.CLEANUP})
 """With other values for these, Tidelog would lose or misplace records."""
@@ -212,22 +219,26 @@ def compare_topic(
         yield difference(TopicSetting.PARTITIONS, found.partitions, spec.partitions)
     if found.cleanup != spec.cleanup.value:
         yield difference(TopicSetting.CLEANUP, found.cleanup, spec.cleanup.value)
+    elif spec.is_input and found.replicas is not None:  # Kafka deletes unread records too
+        if found.retention_seconds is not None and found.retention_seconds <= DECIDED_SECONDS:
+            kept, wanted = milliseconds(found.retention_seconds), milliseconds(INPUT_RETENTIONS[0])
+            yield difference(TopicSetting.RETENTION, kept, wanted)
     elif _is_shorter(found.retention_seconds, spec):
         yield difference(
             TopicSetting.RETENTION,
-            _milliseconds(found.retention_seconds),
-            _milliseconds(spec.retention_seconds),
+            milliseconds(found.retention_seconds),
+            milliseconds(spec.retention_seconds),
         )
     if spec.cleanup is Cleanup.DELETE and found.retention_bytes is not None:
         yield difference(TopicSetting.RETENTION_BYTES, found.retention_bytes, -1)
     tombstones = found.tombstone_seconds
     if spec.cleanup is Cleanup.COMPACT and tombstones is not None and tombstones < TOMBSTONE_SECONDS:
-        yield difference(TopicSetting.TOMBSTONES, _milliseconds(tombstones), _milliseconds(TOMBSTONE_SECONDS))
+        yield difference(TopicSetting.TOMBSTONES, milliseconds(tombstones), milliseconds(TOMBSTONE_SECONDS))
     if found.replicas is not None and found.replicas.allows_unclean_election:
         yield difference(TopicSetting.UNCLEAN_ELECTION, "true", "false")
-    if found.replicas is not None and found.replicas.factor == 1 and (found.replicas.flush_messages or 1) > 1:
+    if found.replicas is not None and found.is_unflushed:
         flush = found.replicas.flush_messages
-        yield difference(TopicSetting.FLUSH, "unlimited" if flush == _KAFKA_NEVER else flush, 1)
+        yield difference(TopicSetting.FLUSH, "unlimited" if flush == NEVER_FLUSH else flush, 1)
     if found.replicas is not None and replication is not None:
         factor, min_insync = replication
         if found.replicas.factor < factor:
@@ -243,7 +254,8 @@ def _is_shorter(retention_seconds: float | None, spec: TopicSpec) -> bool:
     return retention_seconds < spec.retention_seconds
 
 
-def _milliseconds(seconds: float | None) -> int:
+def milliseconds(seconds: float | None) -> int:
+    """A duration as in Kafka's settings. None means forever."""
     return -1 if seconds is None else round(seconds * 1_000)
 
 

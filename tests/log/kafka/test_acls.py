@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ import typer.main
 from scripts import kafka_acls
 from tests.cli.running import SECONDS, Installation
 from tests.inspection.test_transactions import held
+from tests.log.kafka.settings import set_on_topic
 from tests.providers.kafka_authorizer import Authorizer, running_authorizer
 from tests.providers.ports import free_ports
 from tests.providers.waiting import wait_until
@@ -25,7 +27,7 @@ from tests.providers.waiting import wait_until
 from tidelog.cli.commands import app
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
-from tidelog.log.topics import Topics
+from tidelog.log.topics import NEVER_FLUSH, Topics
 from tidelog.settings import Settings
 
 PREFIX = "shop"
@@ -143,7 +145,7 @@ def authorizer(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Autho
     """A broker with a user for each role."""
     with running_authorizer(
         tmp_path_factory.mktemp("acls"),
-        [*kafka_acls.ROLES, "up", "earlier", "member", "TOPICS", "OPERATOR", "watcher"],
+        [*kafka_acls.ROLES, "up", "earlier", "last", "member", "TOPICS", "OPERATOR", "watcher"],
     ) as broker:
         yield broker
 
@@ -175,6 +177,18 @@ def produce_without_keys(address: str, prefix: str, job_id: str) -> None:
         for value in (b"no command", orjson.dumps(command | {"payload": {"name": "ann"}})):
             producer.produce(f"{prefix}.commands", value, partition=partition)
     assert producer.flush(SECONDS) == 0
+
+
+def produce_old_command(address: str, prefix: str) -> None:
+    """Write a record that an engine should delete once it has read it."""
+    producer = confluent_kafka.Producer({"bootstrap.servers": address})
+    producer.produce(f"{prefix}.links", b"{}", partition=0, timestamp=round((time.time() - 8 * 86_400) * 1e3))
+    assert producer.flush(SECONDS) == 0
+
+
+def first_offset(address: str, topic: str) -> int:
+    with confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": "unused"}) as consumer:
+        return consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, 0), SECONDS)[0]
 
 
 def has_succeeded(operator: Installation, job_id: str) -> bool:
@@ -220,7 +234,18 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
     admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": granted.address})
     admin.delete_topics([rejects])[rejects].result(SECONDS)
     wait_until(lambda: rejects not in admin.list_topics(timeout=SECONDS).topics)
+    set_on_topic(granted.address, f"{PREFIX}.commands", "retention.ms", 604_800_000)
+    set_on_topic(granted.address, "__transaction_state", "flush.messages", NEVER_FLUSH)  # as on a new broker
     succeed(roles["admin"].having(log_retention="60d"), "init")
+    assert roles["operator"].json("retention")["retention_seconds"][f"{PREFIX}.commands"] == 89 * 86_400
+    # No role may change Kafka's own topics, so the cluster's administrator has to.
+    assert (
+        "__transaction_state has one replica" in operator.run("doctor", "--only", "topics", "--json").stdout
+    )
+    assert all("__" in line or "shop.commands" in line for line in granted.denials() - before)
+    succeed(site.having(log=f"kafka://{granted.address}"), "init")
+    before = granted.denials()
+    produce_old_command(granted.address, PREFIX)
 
     (port,) = free_ports(1)
     token = operator.run("monitor", "token", "reader", "--scopes", "all").stdout.strip()
@@ -237,6 +262,7 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
             )
         )
         engine.expect("Serving partitions", 90)
+        wait_until(lambda: first_offset(granted.address, f"{PREFIX}.links") > 0)
         produce_without_keys(granted.address, PREFIX, "mail/keyless")
         environment = {**os.environ, **roles["client"].variables}
         subprocess.run([sys.executable, "-c", APPLICATION], cwd=tmp_path, env=environment, check=True)
@@ -386,7 +412,34 @@ def test_an_engine_with_the_acls_of_0_3_takes_records_without_keys(
         for job_id in ("mail/keyless-0", "mail/keyless-1"):
             wait_until(lambda job_id=job_id: site.run("job", job_id).exit_code == 0)
         engine.stop()
-    assert not [line for line in engine.said if "denied" in line]
+    assert not [line for line in engine.said if "denied" in line or "clock" in line]
+
+
+@pytest.mark.long
+def test_users_who_lack_the_newest_acls_are_told_what_that_means(
+    authorizer: Authorizer, postgres_dsn: str, tmp_path
+) -> None:
+    ours = ["--resource-pattern-type=prefixed", "--topic=last.", "--group=last-", "--transactional-id=last-"]
+    authorizer.allow("last", "--operation=Describe", *ours)
+    authorizer.allow("last", "--operation=Read", *ours[:3])
+    authorizer.allow("last", "--operation=Write", *ours[:2], ours[3])
+    authorizer.allow("last", "--operation=DescribeConfigs", "--operation=Create", *ours[:2])
+    site = Installation(tmp_path).having(postgres=postgres_dsn, prefix="last", partitions="1")
+    site = site.having(**authorizer.login("last"))
+    succeed(site, "init")
+    set_on_topic(authorizer.address, "last.commands", "retention.ms", 604_800_000)
+    with site.start("init") as init:
+        assert "That needs AlterConfigs" in init.expect("Jobs are lost if no engine runs for a week")
+        assert "denied access" in init.expect("A power failure may stop queues")
+        assert init.end() == 0
+    found = site.run("doctor", "--only", "topics", "--json").stdout
+    assert "last.commands: retention.ms is 604800000, not 7689600000" in found
+    assert "may not see whether __transaction_state" in found
+    produce_old_command(authorizer.address, "last")
+    with site.start("engine") as engine:
+        assert "denied access while deleting records" in engine.expect("Decided commands stay", 90)
+        engine.stop()
+    assert not [line for line in engine.said if "clock" in line]
 
 
 @pytest.mark.long

@@ -69,17 +69,18 @@ def run_a_job(site, job_id):
 @pytest.mark.parametrize(
     ("days", "history", "commands", "replies", "rejects"),
     [
-        ("1-Infinity", None, 7, 1, 28),
-        ("1-90-isr", 30, 7, 1, 28),
-        ("0-90", 30, 7, 1 / 24, 28),
+        ("1-Infinity", None, 89, 1, 28),
+        ("1-90-isr", 30, 89, 1, 28),
+        ("0-90", 30, 89, 1 / 24, 28),
         ("0.5-3", 2, 3, 0.5, 3),
-        ("8-14", 14, 10, 10, 14),
+        ("1-30", 30, 29, 1, 28),
+        ("8-14", 14, 13, 10, 14),
     ],
 )
 def test_init_fits_the_retention_to_a_policy(allowing, days, history, commands, replies, rejects):
     site = allowing(days).having(log_retention=f"{history}d" if history else "")
     said = run(site, "init")
-    assert (".commands for 7 d, so they are kept for" in said) == (commands != 7)
+    assert (".commands for 89 d, so they are kept for" in said) == (commands != 89)
     assert site.json("init")["topics_created"] == []
     assert days_kept(site) == {
         "transitions": history,

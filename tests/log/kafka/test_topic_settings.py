@@ -41,6 +41,10 @@ async def test_topics_inherit_no_setting_that_could_lose_records(
     await log.create_topics(topics.specs(1, 1))
     deleting = _COMMON | {"cleanup.policy": "delete", "retention.bytes": "-1"}
     assert await own_settings(kafka_admin, topics.transitions) == deleting | {"retention.ms": "-1"}
+    assert await own_settings(kafka_admin, topics.commands) == deleting | {
+        "retention.ms": "7689600000",
+        "segment.ms": "151200000",
+    }
     assert await own_settings(kafka_admin, topics.replies) == deleting | {
         "retention.ms": "3600000",
         "segment.ms": "900000",
@@ -182,7 +186,7 @@ async def test_a_topic_that_is_deleted_while_it_is_described_is_left_out(
 def test_the_manual_lists_the_topics_that_init_creates() -> None:
     page = (Path(__file__).parents[3] / "docs/managed-kafka.md").read_text(encoding="utf-8")
     for spec in Topics().specs():
-        configs = admin.topic_configs(spec, 3, 2)
+        configs = admin.topic_configs(admin.on_kafka(spec), 3, 2)
         cells = (
             f"`{spec.name}` | {spec.partitions} | `{spec.cleanup.value}` | {configs.get('retention.ms', '')}"
         )

@@ -9,9 +9,9 @@ from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.lost_ends import check_ends
 from tidelog.inspection.origin import ForeignState, check_not_lost, check_origins
 from tidelog.log.kafka.options import WrongKafkaOptions
-from tidelog.log.port import Isolation, Log, Record, TopicDescription, TopicPartition, TopicSpec
+from tidelog.log.port import Isolation, Log, LogError, Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
-from tidelog.log.topics import PARTITIONS_ADVICE, TopicDifference, TopicSetting, compare_topic
+from tidelog.log.topics import KAFKA_TOPICS, PARTITIONS_ADVICE, TopicDifference, TopicSetting, compare_topic
 from tidelog.util.clock import gather
 from tidelog.util.formatting import byte_size, listed, plural, seconds
 from tidelog.util.shell import suggest_words
@@ -95,6 +95,7 @@ async def check_topics(context: CheckContext) -> list[Finding]:
             return [Finding(TOPICS, Health.ERROR, error.cause, error.advice, title=title)]
     if is_readable and (grown := await _check_replies(context, found.get(context.topics.replies))):
         return [*losses, grown]
+    unsafe = await _check_kafka_topics(context.log, found)
     replication = None
     if context.replication is not None:
         try:
@@ -105,8 +106,31 @@ async def check_topics(context: CheckContext) -> list[Finding]:
                 "TIDELOG_KAFKA_MIN_INSYNC_REPLICAS."
             )
             warning = Finding(TOPICS, Health.WARNING, str(error), advice)
-            return [*losses, *judge_topics(specs, found, None), warning]
-    return [*losses, *judge_topics(specs, found, replication)]
+            return [*losses, *judge_topics(specs, found, None), *unsafe, warning]
+    return [*losses, *judge_topics(specs, found, replication), *unsafe]
+
+
+async def _check_kafka_topics(log: Log, ours: Mapping[str, TopicDescription]) -> list[Finding]:
+    """Whether Kafka's own state of transactions survives a power failure."""
+    if not log.is_shared:
+        return []
+    alter = suggest_words(*_KAFKA_CONFIGS, "--add-config", f"{TopicSetting.FLUSH.value}=1")
+    remedy = _ALTER.format(alter=alter)
+    advice = f"After a power failure, Kafka may never end a transaction, and queues stop. {remedy}"
+    try:
+        found = await log.describe_topics(KAFKA_TOPICS)
+    except LogError as error:
+        if not any(topic.has_one_replica for topic in ours.values()):
+            return []  # managed services hide these topics, and replicate them
+        if not error.is_denied:
+            raise
+        message = f"this user may not see whether {' and '.join(KAFKA_TOPICS)} flush each write"
+        return [
+            Finding(TOPICS, Health.WARNING, message, f"{advice} This check needs DescribeConfigs on them.")
+        ]
+    names = [name for name, topic in found.items() if topic.is_unflushed]
+    message = "; ".join(f"{name} has one replica, and does not flush each write" for name in names)
+    return [Finding(TOPICS, Health.WARNING, message, advice)] if names else []
 
 
 async def _check_losses(context: CheckContext, found: Mapping[str, TopicDescription]) -> list[Finding]:

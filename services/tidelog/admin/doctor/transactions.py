@@ -23,8 +23,9 @@ def with_open(
     if not found:
         return findings
     age = max(each.seconds if each.transactional_id is not None else waited for each in found)
-    health = Health.ERROR if age >= _ERROR_SECONDS else Health.WARNING
-    message, advice = transactions.describe_open(found), transactions.TRANSACTION_ADVICE
+    is_hanging = any(each.is_hanging for each in found)
+    health = Health.ERROR if age >= _ERROR_SECONDS or is_hanging else Health.WARNING
+    message, advice = transactions.describe_open(found), transactions.advice_for(found)
     title, runbook = "A transaction stays open", transactions.TRANSACTION_RUNBOOK
     held = Finding(check, health, message, advice, title=title, runbook=runbook)
     return [held, *(each for each in findings if each.health is not Health.OK)]

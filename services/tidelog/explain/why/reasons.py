@@ -22,7 +22,7 @@ from tidelog.explain.why.waits import (
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.inspection.rests import Rest
-from tidelog.inspection.transactions import TRANSACTION_ADVICE, describe_open
+from tidelog.inspection.transactions import advice_for, describe_open
 from tidelog.util.formatting import ago, at, by, first_few, optional, plural, span, until, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import JobId, Partition
@@ -313,7 +313,8 @@ def _held(snapshot: Evidence) -> Iterator[Reason]:
         oldest = max(snapshot.held, key=lambda each: each.seconds)
         yield Reason(
             ReasonCode.OPEN_TRANSACTION,
-            f"Jobs of this queue may wait, because {describe_open(snapshot.held)}. {TRANSACTION_ADVICE}",
+            f"Jobs of this queue may wait, because {describe_open(snapshot.held)}."
+            f" {advice_for(snapshot.held)}",
             {**oldest.tp._asdict(), "seconds": oldest.seconds},
         )
 

@@ -20,6 +20,7 @@ from aiokafka.errors import (
     LeaderNotAvailableError,
     NonEmptyGroup,
     PolicyViolationError,
+    RequestTimedOutError,
     TopicAlreadyExistsError,
     TopicAuthorizationFailedError,
     UnknownTopicOrPartitionError,
@@ -28,6 +29,7 @@ from aiokafka.errors import (
 from aiokafka.protocol.admin import (
     CreateTopicsRequest,
     DeleteGroupsRequest,
+    DeleteRecordsRequest,
     DescribeConfigsRequest,
     DescribeGroupsRequest,
     ListGroupsRequest,
@@ -63,6 +65,7 @@ from tidelog.log.kafka.topic_configs import (
     RETENTION,
     PartitionMetadata,
     describe_topic,
+    on_kafka,
     retention_configs,
     topic_configs,
 )
@@ -205,7 +208,7 @@ class KafkaAdmin:
         missing = await self._find_missing(by_name)
         if not missing:
             return []
-        created = await self._create([by_name[name] for name in missing])
+        created = await self._create([on_kafka(by_name[name]) for name in missing])
         # Another process may have created them with other settings at the same time.
         await self._find_missing(by_name)
         return created
@@ -229,13 +232,18 @@ class KafkaAdmin:
         """As `Log.set_retention`."""
         await self.partitions(topic)
         configs = retention_configs(seconds)
+        # Managed services may not let the size of segments be chosen.
+        await self.configure(topic, RETENTION, [configs, {RETENTION: configs[RETENTION]}])
+
+    async def configure(self, topic: str, setting: str, choices: Sequence[Mapping[str, str]]) -> None:
+        """Apply the first choice that the cluster accepts. Each one changes `setting`. Raises `LogError`."""
 
         async def alter(changes: Mapping[str, str]) -> _Result:
             try:
                 response = await self._send(IncrementalAlterConfigsRequest(topic, changes))
             except UNSUPPORTED:
                 raise LogError(
-                    f"{self._connection.address} cannot change single settings of a topic. Set retention.ms"
+                    f"{self._connection.address} cannot change single settings of a topic. Set {setting}"
                     f" of {topic!r} with the tools of its provider."
                 ) from None
             ((code, message, *_),) = response.resources
@@ -244,19 +252,42 @@ class KafkaAdmin:
             return _Result(code, message)
 
         async def request() -> None:
-            code, message = await alter(configs)
-            if code in _REFUSED:  # managed services may not let the size of segments be chosen
-                code, message = await alter({RETENTION: configs[RETENTION]})
+            changes, *others = choices
+            code, message = await alter(changes)
+            while code in _REFUSED and others:
+                changes = others.pop(0)
+                code, message = await alter(changes)
             if code != _NO_ERROR:
                 hint = " That needs AlterConfigs." if code == TopicAuthorizationFailedError.errno else ""
                 raise LogError(
-                    f"{self._connection.address} did not change the retention of {topic!r}:"
+                    f"{self._connection.address} did not change {setting} of {topic!r}:"
                     f" {(message or for_code(code).__name__).rstrip('.')}.{hint}"
                 )
-            if (await self._read_configs([topic]))[topic][RETENTION] != configs[RETENTION]:
-                raise LeaderNotAvailableError("a broker does not have the new retention yet")
+            if (await self._read_configs([topic]))[topic][setting] != changes[setting]:
+                raise LeaderNotAvailableError(f"a broker does not have the new {setting} yet")
 
-        await self.retry(f"changing the retention of {topic!r}", request)
+        await self.retry(f"changing {setting} of {topic!r}", request)
+
+    async def delete_records(self, tp: TopicPartition, end: int) -> None:
+        """Delete the records before an offset. Raises `LogError`."""
+
+        async def request() -> None:
+            topics = await self._request_metadata([tp.topic])
+            parts = [part for topic in topics.values() for part in topic["partitions"]]
+            leader = next((part["leader"] for part in parts if part["partition"] == tp.partition), -1)
+            if leader < 0:
+                raise LeaderNotAvailableError(tp)
+            # The other replicas follow by themselves. Waiting for them would hold up this shared connection.
+            delete = DeleteRecordsRequest([(tp.topic, [(tp.partition, end)])], timeout_ms=0)
+            ((_, ((_, _, code),)),) = (await self._send(delete, leader)).topics
+            if code != RequestTimedOutError.errno:
+                raise_for(code, tp.topic)
+
+        await self.retry(f"deleting records of {tp.topic}[{tp.partition}]", request)
+
+    async def start_coordinator(self, kind: int, key: str) -> None:
+        """Wait for any coordinator of a kind. Kafka creates its topic at the first request for one."""
+        await self.retry("looking for a coordinator", lambda: self._client.coordinator_lookup(kind, key))
 
     async def partition_bytes(self, topic: str) -> list[int] | None:
         """As `Log.partition_bytes`: the largest replica of each partition."""

@@ -9,6 +9,7 @@ from tidelog.log.epochs import EpochLog
 from tidelog.log.kafka.admin import UNSUPPORTED, KafkaAdmin
 from tidelog.log.kafka.clock import read_clock
 from tidelog.log.kafka.connection import Connection, logger, stop
+from tidelog.log.kafka.durability import make_durable
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication
 from tidelog.log.kafka.patches.client import BrokerClient
@@ -34,6 +35,7 @@ from tidelog.log.port import (
     TopicSpec,
     Writer,
 )
+from tidelog.log.topics import INPUT_RETENTIONS
 from tidelog.util.clock import Reminder, gather
 from tidelog_events.instants import Instant
 
@@ -87,6 +89,7 @@ class KafkaLog(Log, EpochLog):
         await self._offsets.wait_for_leaders(
             [TopicPartition(spec.name, number) for spec in topics for number in range(spec.partitions)]
         )
+        await make_durable(self._admin, topics)
         return created
 
     async def partitions(self, topic: str) -> int:
@@ -126,6 +129,13 @@ class KafkaLog(Log, EpochLog):
     async def set_retention(self, topic: str, seconds: float | None) -> None:
         self._check_open()
         await self._admin.set_retention(topic, seconds)
+
+    async def trim(self, tp: TopicPartition, offset: int, at: float) -> None:
+        end = min(offset, await self.offset_at(tp, at))
+        if end > await self.start_offset(tp):
+            topic = (await self.describe_topics([tp.topic])).get(tp.topic)
+            if topic is not None and topic.retention_seconds in INPUT_RETENTIONS:
+                await self._admin.delete_records(tp, end)
 
     async def partition_bytes(self, topic: str) -> list[int] | None:
         self._check_open()

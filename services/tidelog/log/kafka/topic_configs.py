@@ -1,9 +1,11 @@
 """Kafka's topic settings: which ones new topics get, and how to read them from existing topics."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, TypedDict
 
 from tidelog.log.port import TOMBSTONE_SECONDS, Cleanup, ReplicaState, TopicDescription, TopicSpec
+from tidelog.log.topics import DECIDED_SECONDS, INPUT_RETENTIONS, milliseconds
 
 MAX_MESSAGE_BYTES: Final = 1_048_588
 """The largest batch that Tidelog's topics accept: Kafka's default, enough for `MAX_RECORD_BYTES`."""
@@ -17,6 +19,7 @@ MIN_INSYNC: Final = "min.insync.replicas"
 FLUSH: Final = "flush.messages"
 _MAX_BYTES: Final = "max.message.bytes"
 _RETENTION_BYTES: Final = "retention.bytes"
+_SEGMENT: Final = "segment.ms"
 _TOMBSTONES: Final = "delete.retention.ms"
 _UNCLEAN: Final = "unclean.leader.election.enable"
 _TIMES: Final = "message.timestamp.type"
@@ -44,6 +47,15 @@ class PartitionMetadata(TypedDict):
     isr: Sequence[int]
 
 
+def on_kafka(spec: TopicSpec) -> TopicSpec:
+    """A spec with the retention that Kafka gets. Its brokers delete the unread records of an input too."""
+    if not spec.is_input:
+        return spec
+    longest, *shorter = INPUT_RETENTIONS
+    fallbacks = (*shorter, spec.retention_seconds, *spec.fallback_retentions)
+    return replace(spec, retention_seconds=longest, fallback_retentions=fallbacks)
+
+
 def topic_configs(spec: TopicSpec, factor: int, min_insync: int) -> dict[str, str]:
     """The settings of a new topic. Whatever could lose records is set, since clusters differ in defaults."""
     configs = {
@@ -59,16 +71,19 @@ def topic_configs(spec: TopicSpec, factor: int, min_insync: int) -> dict[str, st
         # The active segment is never compacted, and a takeover reads all of it. The default is 1 GiB.
         configs["segment.bytes"] = str(_COMPACT_SEGMENT_BYTES)
         return configs
-    return configs | {_RETENTION_BYTES: "-1"} | retention_configs(spec.retention_seconds)
+    configs |= {_RETENTION_BYTES: "-1"} | retention_configs(spec.retention_seconds)
+    if spec.is_input and spec.retention_seconds in INPUT_RETENTIONS:  # trimming frees only whole segments too
+        configs[_SEGMENT] = retention_configs(DECIDED_SECONDS)[_SEGMENT]
+    return configs
 
 
 def retention_configs(seconds: float | None) -> dict[str, str]:
     """The settings with which a topic keeps its records for so long. None: forever."""
-    retention_ms = -1 if seconds is None else int(seconds * 1_000)
+    retention_ms = milliseconds(seconds)
     configs = {RETENTION: str(retention_ms)}
     if retention_ms > 0:
         # Retention deletes whole segments, once their newest record is old enough.
-        configs["segment.ms"] = str(min(max(retention_ms // 4, _SHORTEST_SEGMENT_MS), _LONGEST_SEGMENT_MS))
+        configs[_SEGMENT] = str(min(max(retention_ms // 4, _SHORTEST_SEGMENT_MS), _LONGEST_SEGMENT_MS))
     return configs
 
 
@@ -82,8 +97,8 @@ def describe_topic(
         return None if value < 0 else value
 
     def seconds(key: str) -> float | None:
-        milliseconds = number(key)
-        return None if milliseconds is None else milliseconds / 1_000
+        value = number(key)
+        return None if value is None else value / 1_000
 
     def select(condition: Callable[[PartitionMetadata], bool]) -> tuple[int, ...]:
         return tuple(sorted(part["partition"] for part in partitions if condition(part)))

@@ -45,10 +45,7 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
             await client.add_topic(found.tp.topic)
             if client.cluster.leader_for_partition(found.tp) is None:  # only the first to add a topic waits
                 await client.force_metadata_update()
-            leader = client.cluster.leader_for_partition(found.tp)
-            request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition])])
-            ((_, ((*_, producers),)),) = (await client.send(leader, request)).topics
-            ids = [producer_id for producer_id, *_, offset in producers if offset == found.offset]
+            ids = await _producers_at(client, found)
             if not ids:
                 return found
             found = found._replace(producer_id=ids[0])
@@ -58,7 +55,18 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
                 for name, *_ in listed.transactions:
                     found = found._replace(transactional_id=name)
                     described = await client.send(coordinator, DESCRIBE_TRANSACTIONS([name]))
-                    ((_, _, state, _, began_ms, *_),) = described.transactions
-                    if state == "Ongoing":
+                    ((code, _, state, _, began_ms, _, _, topics),) = described.transactions
+                    if not code and found.tp.partition not in dict(topics).get(found.tp.topic, ()):
+                        # The coordinator will write no marker here, unless it has just done so.
+                        found = found._replace(is_hanging=await _producers_at(client, found) == ids)
+                    elif state == "Ongoing":
                         found = found._replace(seconds=max(found.seconds, time.time() - began_ms / 1_000))
     return found
+
+
+async def _producers_at(client: BrokerClient, found: OpenTransaction) -> list[int]:
+    """The id of the producer of a transaction, if that is still open and the broker tells."""
+    request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition])])
+    response = await client.send(client.cluster.leader_for_partition(found.tp), request)
+    ((_, ((*_, producers),)),) = response.topics
+    return [producer_id for producer_id, *_, offset in producers if offset == found.offset]

@@ -31,7 +31,7 @@ from tidelog.roles.engine.metrics import EngineCounters, EngineMetrics
 from tidelog.roles.engine.processor import Processor, ProcessorSettings
 from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.store import StoreFailed
-from tidelog.util.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
+from tidelog.util.clock import Backoff, Clock, Reminder, cancel_and_wait, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
@@ -40,6 +40,8 @@ logger = logging.getLogger("tidelog.engine")
 
 
 _FAILURES_TO_DECLINE = 5
+_TRIM_SECONDS = 1.0, 3_600.0
+"""The first and the longest wait before the inputs are trimmed. Some engines run only for seconds."""
 
 
 class EngineError(TidelogError):
@@ -213,6 +215,7 @@ class Engine:
             on_change=self._wake.set,
         )
         member = self._member = await self._join()
+        trimming = asyncio.create_task(self._keep_trimming())
         try:
             member.report_offsets(self._offsets_to_report)
             while not stop.is_set():
@@ -226,10 +229,22 @@ class Engine:
                 self._log_assignment(member.assignment)
         finally:
             try:
+                await cancel_and_wait(trimming)
                 await self._stop_serving(is_graceful=stop.is_set())
                 await member.close()
             finally:
                 await keeper.close()
+
+    async def _keep_trimming(self) -> None:
+        """Kafka cannot tell decided input from accepted work, so the owner of a partition deletes it."""
+        waits = Backoff(*_TRIM_SECONDS)
+        while self.log.is_shared:
+            await asyncio.sleep(waits.take())
+            try:
+                for processor in [each.processor for each in self._served.values() if each.processor]:
+                    await processor.trim_inputs()
+            except LogError as error:
+                logger.log(waits.log_level, "Decided commands stay in the log for now: %s", error)
 
     async def _join(self) -> Member:
         group = self.topics.engine_group, self.topics.commands
