@@ -5,6 +5,8 @@ import resource
 import subprocess
 import sys
 from contextlib import asynccontextmanager
+from random import Random
+from string import ascii_letters, digits
 
 import httpx
 import pytest
@@ -41,7 +43,14 @@ REDACTED = [
     ("X-Api-Key: hunter2\nHost: a", "X-Api-Key: ***\nHost: a"),
     ("Authorization: Basic aHVudGVyMg==\nHost: a", "Authorization: ***\nHost: a"),
     ("{'Cookie': 'a=hunter2; b=2', 'Host': 'a'}", "{'Cookie': '***', 'Host': 'a'}"),
-    ("/IncomingWebhook/0a/hun-ter2/V2hun_ter2 failed", "/IncomingWebhook/*** failed"),
+    (
+        f"/IncomingWebhook/{'0a' * 16}/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c/V2hun_ter2hunter2-hunter2 failed",
+        "/IncomingWebhook/***/***/*** failed",
+    ),
+    ("no hooks.example/in/QmXwZtbnRcvyHdjfKpLsTuAe.json here", "no hooks.example/in/***.json here"),
+    ('"GET /in/k7Qm2xw9Zt4bn8Rc/a.png HTTP/1.1" 500', '"GET /in/***/a.png HTTP/1.1" 500'),
+    ("control characters. '/bot100:k7Qm2xw9-Zt4bn_8Rc\\n/send'", "control characters. '/bot100:***\\n/send'"),
+    ("wss://k7Qm2xw9Zt4bn8Rc.example/k7Qm2xw9Zt4bn8Rc?page=2", "wss://k7Qm2xw9Zt4bn8Rc.example/***?page=2"),
     ("sent Bearer hunter2 twice", "sent Bearer *** twice"),
     ("Command '['db', '--password', 'hunter2']' failed", "Command '['db', '--password', '***']' failed"),
     ("db --api-token hunter2 --fast", "db --api-token *** --fast"),
@@ -63,6 +72,11 @@ HARMLESS = [
     "https://shop.example/api/webhooks/42/deliveries_of_the_last_week and http://bot12345:8080/a",
     "https://discord.com/api/webhooks/100000000000000000/messages",
     "/api/workflows/ETL/2027/customerInvoicesExport and /services/EMEA/V2/getCustomerInvoices",
+    "https://shop.example/k8s-production-cluster/getCustomerByIdAndName/invoice-2027-01-09T16.pdf",
+    "https://shop.example/v1beta1_custom_resources/order12345678901234/ANNUAL_REPORT_2027/r%C3%A9sum%C3%A9",
+    'File "/nix/store/k7qm2xw9zt4bn8rc1vy6hd3jf5-shop/lib/jobs.py", line 3, in charge',
+    "No such file or directory: '/data/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c.pdf'",
+    "The jobs default/01a2fb5b23ed7fd8bd3190b1d5593f47 and eu.mail/01a2fb5b23ed7fd8bd3190b1d5593f47 failed",
 ]
 MADE_UP = "hunter2" * 4
 SECRET_PATHS = [
@@ -75,6 +89,9 @@ SECRET_PATHS = [
     ("shop.webhook.office.com", "/webhookb2/0-0@0-0/IncomingWebhook/{}"),
     ("api.telegram.org", "/bot100000000:{}/sendMessage"),
     ("api.telegram.org", "/file/bot100000000%3A{}/photos/1.jpg"),
+    ("hooks.example", "/{}"),
+    ("hooks.example", "/hooks/catch/1234567/{}/"),
+    ("hooks.example", "/trigger/sale/with/key/{}"),
 ]
 
 
@@ -85,15 +102,34 @@ def test_credentials_are_replaced_and_the_rest_stays():
     assert [redact(text) for text in unchanged] == unchanged
 
 
+@pytest.mark.parametrize(
+    ("alphabet", "length"),
+    [
+        (ascii_letters + digits, 24),  # Slack
+        (f"{ascii_letters}{digits}_-", 68),  # Discord
+        (f"{digits}abcdef", 32),  # Teams
+        (f"{ascii_letters}{digits}_-", 35),  # Telegram
+    ],
+)
+def test_random_tokens_in_a_path_are_found_even_without_a_digit(alphabet, length):
+    random = Random(0)  # noqa: S311
+    redact = Redactor()
+    tokens = ["".join(random.choices(alphabet, k=length)) for _ in range(2_000)]
+    assert {redact(f"https://hooks.example/in/{token}") for token in tokens} == {
+        "https://hooks.example/in/***"
+    }
+
+
 def test_no_text_takes_quadratic_time():
     """These take a few seconds in all. One quadratic pattern would exceed the limit."""
     script = r"""
 from tidelog.util.redaction import Redactor
 for start in ("", "a://", "token='"):
     for part in ("a", " ", ":", "@", "[", "\\", "://", "a://a:", "token", "token=", "token=&a", "--", "eyJ-",
-                 "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_",
-                 "/services/T00000000/B00000000/", "/api/webhooks/1", "/IncomingWebhook/",
-                 "/bot1", "/bot100000:"):
+                 "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_"):
+        Redactor()(start + part * (50_000 // len(part)))
+for start in ("", "/"):
+    for part in ("/", "a.", "a.a/", "a.a,", "url:", "Abc", "a1", "a-", "%"):
         Redactor()(start + part * (50_000 // len(part)))
 """
     subprocess.run(

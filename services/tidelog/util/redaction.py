@@ -57,25 +57,29 @@ _SECRETS: Final = (
     r"(?<![\w-])(?:[sr]k_(?:live|test)_|gh[opsur]_|github_pat_|xox[abprs]-)(?P<key>[\w-]{10,}+)",
     r"(?<![\w-])tidelog_(?P<token>[\w-]{43})(?![\w-])",
 )
-_SECRET_PATHS: Final = (
-    (  # Slack
-        r"/(?:services|workflows|triggers|commands|actions)/[TE][A-Z\d]{8,20}+/(?:[A-Z\d]{1,20}+/){1,2}+"
-        r"(?P<token>[A-Za-z\d]{16,}+)"
-    ),
-    r"/api/(?:v\d{1,2}/)?webhooks/\d{17,20}+/(?P<token>[\w-]{20,}+)",  # Discord
-    r"/IncomingWebhook/(?P<token>[\w/-]++)",  # Teams
-    r"/bot\d{5,20}+(?::|%3[Aa])(?P<token>[\w-]{20,}+)",  # Telegram
+
+_PATH: Final = re.compile(
+    r"""(?:(?P<url>://[^\s/?#"'<>]++|(?i:url)[:=] ?["']?|(?:GET|POST|PUT|PATCH|DELETE) """
+    r"""|(?<![\w/.-])[\w-]++(?:\.[\w-]++)++(?=/[^\s/]*+/))|(?<![\w/.~-]))"""
+    r"""(?P<path>/(?!/)[^\s?#"'<>]*+)"""
 )
-"""They do not ask for a host, because the connection errors of `requests` quote only the path."""
+"""A path, and what marks it as that of a URL, if anything does. Many errors quote no scheme or no host."""
+_EXTENSION: Final = re.compile(r"\.[a-z]\w{0,7}\W{0,3}$")
+_NAME_IN_PATH: Final = re.compile(r"%[\dA-Fa-f]{2}|[\w+=~-]{16,}+", re.ASCII)
+_WORDS: Final = re.compile(
+    r"(?:[a-z]{1,20}+|[A-Z]{1,20}+(?![a-z]))?+(?:[A-Z][a-z]{2,20}+|By|Id|In|Of|On|To)*+\d*+"
+)
+"""A word, or several in camel case, and a number. Either may be missing."""
+_RANDOM_CHARACTERS: Final = 8
+"""Fewer characters that form no words are an abbreviation, such as `k8s` or `v1beta1`."""
 
 
 class Redactor:
     """Replaces credentials in a string with `***`. The default of `App(redact=...)`.
 
     It finds passwords in URLs, `Authorization` and `Cookie` headers, bearer tokens, JSON web tokens, private
-    keys, the secrets in the webhook URLs of Slack, Discord and Teams and in Telegram's bot URLs, and the
-    values of names that end in `password`, `secret`, `token`, `api_key` and the like. It cannot find a secret
-    that nothing marks as one.
+    keys, long random strings in the path of any URL, and the values of names that end in `password`,
+    `secret`, `token`, `api_key` and the like. It cannot find a secret that nothing marks as one.
 
         app = App(redact=Redactor(names=["iban"], patterns=[r"\\b\\d{16}\\b"]))
 
@@ -105,7 +109,7 @@ class Redactor:
         text = _URL.sub(_without_user, text)
         for pattern in self._secrets:
             text = pattern.sub(_without_value, text)
-        return text
+        return _PATH.sub(_without_tokens, text)
 
     def __repr__(self) -> str:
         return "Redactor()" if self is DEFAULT_REDACTOR else "Redactor(...)"
@@ -116,7 +120,7 @@ class Redactor:
         names = "|".join("[_-]?".join(map(re.escape, re.split("[_-]", name))) for name in self._names)
         named = rf"(?i:{names}){_ASSIGNS}(?:{_QUOTED}|{_WORD})"
         option = rf"--[\w-]{{0,30}}?(?i:{names})(?:{_QUOTE},)? (?!-)(?:{_QUOTED}|{_WORD})"
-        return [re.compile(pattern) for pattern in (*_SECRETS, *_SECRET_PATHS, named, option)]
+        return [re.compile(pattern) for pattern in (*_SECRETS, named, option)]
 
 
 def _without_value(match: re.Match[str]) -> str:
@@ -139,6 +143,19 @@ def _without_user(match: re.Match[str]) -> str:
         return f"{user}:{_MASK}{rest[rest.rindex('@') :]}"
     is_truncated = match.end() == len(match.string)
     return f"{user}:{_MASK}" if is_truncated else rest
+
+
+def _without_tokens(match: re.Match[str]) -> str:
+    """A path without its random parts, which may be secrets, as in a webhook. That of a file stays whole."""
+    if not match["url"] and _EXTENSION.search(match["path"]):
+        return match[0]
+    path = _NAME_IN_PATH.sub(lambda name: _MASK if _is_random(name[0]) else name[0], match["path"])
+    return f"{match['url'] or ''}{path}"
+
+
+def _is_random(name: str) -> bool:
+    unreadable = [part for part in re.split("[_+=~-]", name) if not _WORDS.fullmatch(part)]
+    return sum(map(len, unreadable)) >= _RANDOM_CHARACTERS
 
 
 DEFAULT_REDACTOR: Final = Redactor()
