@@ -137,7 +137,8 @@ async def keeping_attachments(
         after = await find_attachments(connection, *schemas)
         if lost := unrestorable(before, after):
             raise _refusal(schemas[0], listed(lost))
-        await restore(connection, before, after)
+        # If the migrations have left such a thing, a user has made it again.
+        await restore(connection, before, [each for each in after if each.description not in dropped])
 
 
 def _refusal(schema: str, things: str) -> ProjectionRefused:

@@ -66,6 +66,7 @@ _DROPPED: Final = frozenset(
         "function publish(integer[])",
         "function publish_and_read(integer[],bigint[],integer,bigint)",
         "function settled_end(integer)",
+        "grant of SELECT on installation to PUBLIC",
         "index jobs_by_due",
         "index records_key",
         "index records_tombstones",
