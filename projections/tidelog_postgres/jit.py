@@ -10,16 +10,13 @@ import asyncio
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-import asyncpg
-
 from tidelog_postgres.silence import MARK_TRANSACTION
+from tidelog_postgres.unrecorded_connection import UnrecordedConnection
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-    _Base = asyncpg.Connection[asyncpg.Record]
-else:
-    _Base = asyncpg.Connection
+    from asyncpg import Connection, Record
 
 NO_JIT: Final = "SET LOCAL jit_above_cost = -1"
 """With `jit = off` instead, asyncpg would leave that setting in the session after it has looked up a type."""
@@ -29,7 +26,7 @@ _ARRAYS: Final = "SELECT NULL::integer[], NULL::bigint[], NULL::boolean[], NULL:
 
 
 @asynccontextmanager
-async def without_jit(connection: _Base) -> AsyncIterator[None]:
+async def without_jit(connection: Connection[Record]) -> AsyncIterator[None]:
     """A transaction without JIT. Unlike asyncpg's, it does not keep a cancelled caller waiting for long."""
     try:
         await connection.execute(_BEGIN)
@@ -44,7 +41,7 @@ async def without_jit(connection: _Base) -> AsyncIterator[None]:
         raise
 
 
-async def look_up_types(connection: _Base) -> None:
+async def look_up_types(connection: Connection[Record]) -> None:
     """Let asyncpg look up the types of the log's arguments now, in a transaction.
 
     It turns JIT off before a lookup, and on again afterwards. Without a transaction, a pooler may send these
@@ -58,7 +55,7 @@ async def look_up_types(connection: _Base) -> None:
     await connection.execute("COMMIT")
 
 
-class PooledConnection(_Base):
+class PooledConnection(UnrecordedConnection):
     """Marks its transactions as Tidelog's. With `avoids_jit`, every query runs in one with `NO_JIT`."""
 
     avoids_jit = False

@@ -5,8 +5,8 @@ SQLAlchemy and Django.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
@@ -25,6 +25,7 @@ from tidelog.values.reference import Reference
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire
 from tidelog_postgres.address import PostgresAddress, is_postgres
+from tidelog_postgres.unrecorded import unrecorded
 from tidelog_projections.tables.large_values import INSERT
 
 if TYPE_CHECKING:
@@ -240,26 +241,43 @@ def _is_in_store(connection: Any, settings: Settings) -> bool:
 
 
 def _execute(connection: Any, template: str, arguments: Mapping[str, object]) -> Any:
-    """Run a statement with `{}` for each argument. Returns its number of rows, or the driver's awaitable."""
+    """Run a statement with `{}` for each argument. Returns its number of rows, or an awaitable result."""
+    if _is_async(connection):
+        return _execute_async(connection, template, arguments)
+    with _own_statement(connection):
+        if hasattr(connection, "cursor"):  # psycopg and Django
+            with connection.cursor() as cursor:
+                cursor.execute(*_for_driver(connection, template, arguments))
+                return cursor.rowcount
+        result = connection.execute(*_for_driver(connection, template, arguments))
+        result.close()
+        return result.rowcount
+
+
+async def _execute_async(connection: Any, template: str, arguments: Mapping[str, object]) -> Any:
+    with _own_statement(connection):
+        return await connection.execute(*_for_driver(connection, template, arguments))
+
+
+@contextmanager
+def _own_statement(connection: Any) -> Iterator[None]:
+    """Hide the block from Sentry. A session of SQLAlchemy must not flush the application's objects in it."""
+    with unrecorded(), getattr(connection, "no_autoflush", nullcontext()):
+        yield
+
+
+def _for_driver(connection: Any, template: str, arguments: Mapping[str, object]) -> tuple[object, ...]:
+    """The arguments of the driver's `execute`."""
     values = list(arguments.values())
     if hasattr(connection, "fetchval"):  # asyncpg
         numbers = [f"${number}" for number in range(1, len(values) + 1)]
-        return connection.execute(template.format(*numbers), *values)
+        return template.format(*numbers), *values
     if hasattr(connection, "cursor"):  # psycopg and Django
-        statement = template.format(*["%s"] * len(values))
-        if _is_async(connection):
-            return connection.execute(statement, values)
-        with connection.cursor() as cursor:
-            cursor.execute(statement, values)
-            return cursor.rowcount
+        return template.format(*["%s"] * len(values)), values
     from sqlalchemy import text
 
     clause = text(template.format(*(f":{name}" for name in arguments)))
-    result = connection.execute(clause.execution_options(preserve_rowcount=True), arguments)
-    if _is_async(connection):
-        return result
-    result.close()
-    return result.rowcount
+    return clause.execution_options(preserve_rowcount=True), arguments
 
 
 def _record(connection: Any, job: NewJob) -> str | Awaitable[str]:

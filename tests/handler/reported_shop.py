@@ -1,15 +1,16 @@
-"""An application that fails in every place, and reports to Sentry. Its transport writes the file `events`.
+"""An application that fails in every place, and reports to Sentry.
 
 The tests enqueue the value. The secrets are computed, so that Sentry cannot quote them from this file.
 """
 # ruff: noqa: ARG001  Sentry reads the arguments
 
 import asyncio
-import json
 import logging
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass
+
+from sentry_file import start_sentry
 
 from tidelog import App, ObserverContext, Redactor, Retry, Sink, StrictContext, current_job
 from tidelog.encryption import Encryption, Keys
@@ -21,30 +22,6 @@ logger = logging.getLogger("shop")
 @dataclass
 class Payment:
     value: str
-
-
-def start_sentry():
-    import sentry_sdk
-    from sentry_sdk.integrations.logging import LoggingIntegration
-    from sentry_sdk.transport import Transport
-
-    class File(Transport):
-        def capture_envelope(self, envelope):
-            if event := envelope.get_event():
-                with open("events", "a", encoding="utf-8") as events:  # noqa: PTH123
-                    events.write(f"{json.dumps(event, default=str)}\n")
-
-    sentry_sdk.init(
-        "http://key@127.0.0.1/1",
-        transport=File,
-        integrations=[
-            LoggingIntegration(event_level=logging.WARNING if "SINK" in os.environ else logging.ERROR)
-        ],
-        auto_enabling_integrations=False,
-        attach_stacktrace=True,
-        before_send=lambda event, _: event | {"release": "seen by the application"},
-    )
-    return sentry_sdk
 
 
 def refuse(value):
@@ -70,7 +47,12 @@ def hook():
 
 encryption = Encryption(Keys({"k": bytes(32)})) if os.environ.get("ENCRYPT") else None
 app = App(encryption=encryption, redact=Redactor(names=["pin"]), middleware=[capture], thread_hooks=[hook])
-sentry = start_sentry()  # only now, as in an application that does it in its lifespan
+# Only now, as in an application that does it in its lifespan.
+sentry = start_sentry(
+    logging.WARNING if "SINK" in os.environ else logging.ERROR,
+    attach_stacktrace=True,
+    before_send=lambda event, _: event | {"release": "seen by the application"},
+)
 
 
 @app.job("async", retry=ONCE)

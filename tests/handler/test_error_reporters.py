@@ -1,6 +1,5 @@
 """What the real SDK of Sentry sends, and what any other error reporter finds in a log record."""
 
-import json
 import logging
 import shutil
 import signal
@@ -12,6 +11,7 @@ from uuid import uuid4
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from tests.cli.running import Installation
+from tests.handler import sentry_file
 from tests.providers.waiting import wait_until
 
 from tidelog import App, NewJob, Retry, Settings, StrictContext
@@ -31,8 +31,9 @@ def frames_of(event):
 def reported(installation, settings, job_types, awaited, *, is_encrypted):
     """Run these jobs of `reported_shop.py`, and return Sentry's events once they have all awaited texts."""
     shutil.copy(Path(__file__).with_name("reported_shop.py"), installation.folder / "shop.py")
+    shutil.copy(sentry_file.__file__, installation.folder)
     installation.variables["ENCRYPT"] = "1" if is_encrypted else ""
-    file = installation.folder / "events"
+    file = installation.folder / sentry_file.FILE
     file.touch()
     app = App(settings, encryption=ENCRYPTION if is_encrypted else None)
     with installation.start("up", "shop:app", "--no-monitor", "--quarantine-after", "0") as up:
@@ -43,14 +44,15 @@ def reported(installation, settings, job_types, awaited, *, is_encrypted):
         wait_until(lambda: all(text in file.read_text() for text in awaited))
         up.signal(signal.SIGTERM)
         assert up.end() == 0
-    events = [json.loads(line) for line in file.read_text().splitlines()]
-    for event in events:
+    received = sentry_file.Received(installation.folder)
+    assert (received.queries, received.span_names) == (set(), set())
+    assert "hunter2" not in received.text
+    assert not (is_encrypted and VALUE in received.text)
+    for event in received.events:
         assert event["release"] == "seen by the application"
-        assert "hunter2" not in json.dumps(event)
-        assert not (is_encrypted and VALUE in json.dumps(event))
         for frame in frames_of(event):
             assert not (frame["module"].startswith("tidelog") and frame.get("vars")), frame
-    return events
+    return received.events
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])

@@ -10,12 +10,22 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from itertools import dropwhile
 from typing import Any, Final, TypeAlias
 
 from tidelog.client.read_scope import read_scope
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, is_ours, redacted
 
 _Object: TypeAlias = dict[str, Any]
+
+_CALLERS_OF_DRIVERS: Final = (
+    "tidelog.log.",
+    "tidelog.outbox.",
+    "tidelog.values.stores.",
+    "tidelog_postgres.",
+    "tidelog_projections.",
+)
+"""These packages and modules call no handler, so the frames below theirs belong to drivers."""
 
 
 @dataclass(slots=True)
@@ -77,8 +87,18 @@ def _remove_variables(event: _Object) -> None:
         hidden = frames
     elif is_ours(event.get("logger")):
         hidden += _frames(event, "threads")  # the libraries between our frames hold our objects
-    for frame in hidden:
+    for frame in [*hidden, *_frames_of_drivers(event)]:
         frame.pop("vars", None)
+
+
+def _frames_of_drivers(event: _Object) -> Iterator[_Object]:
+    """The frames of the libraries that send our statements and records, whose variables are these."""
+    for part in [*_parts(event, "exception"), *_parts(event, "threads")]:
+        yield from dropwhile(lambda frame: not _calls_driver(frame.get("module")), _stack(part))
+
+
+def _calls_driver(module: str | None) -> bool:
+    return f"{module}.".startswith(_CALLERS_OF_DRIVERS)
 
 
 def _is_called_by_tidelog() -> bool:
@@ -98,7 +118,7 @@ def _redact_texts(event: _Object) -> None:
         may_quote_values = _needs.is_encrypted and not is_ours(exception.get("module"))
         exception["value"] = "" if may_quote_values else _redact(exception.get("value") or "")
     if _needs.is_encrypted:
-        event.get("request", {}).pop("data", None)  # the body of a request to the monitor
+        event.get("request", {}).pop("data", None)  # the application's request may have a job's payload
 
 
 def _redact(text: str) -> str:
@@ -114,4 +134,9 @@ def _parts(event: _Object, kind: str) -> list[_Object]:
 
 def _frames(event: _Object, kind: str) -> Iterator[_Object]:
     for part in _parts(event, kind):
-        yield from (part.get("stacktrace") or {}).get("frames") or ()
+        yield from _stack(part)
+
+
+def _stack(part: _Object) -> list[_Object]:
+    """The frames of an exception or a thread, from the outermost to the innermost."""
+    return list((part.get("stacktrace") or {}).get("frames") or ())

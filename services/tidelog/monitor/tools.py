@@ -116,13 +116,16 @@ def mcp_server(app: FastAPI, access: Access | None = None) -> Server:
         status, body = await _call(app, operation, user, arguments)
         return _result(body.decode(), is_error=status >= 400)
 
-    return Server(
+    server = Server(
         "tidelog",
         version=version("tidelog"),
         instructions=_INSTRUCTIONS,
         on_list_tools=list_tools,
         on_call_tool=call_tool,
     )
+    # Sentry adds a middleware to every server. It records payloads, and ignores `unrecorded`.
+    server.middleware = [each for each in server.middleware if not each.__module__.startswith("sentry_sdk.")]
+    return server
 
 
 def _result(text: str, *, is_error: bool) -> CallToolResult:

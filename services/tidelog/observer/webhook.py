@@ -9,7 +9,7 @@ import re
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from email.utils import parsedate_to_datetime
@@ -143,11 +143,12 @@ class _Webhook:
             TIMESTAMP_HEADER: timestamp,
             SIGNATURE_HEADER: sign(self.key, ctx.event_id, timestamp, body),
         }
-        # A client is bound to its event loop, and a handler that blocks the loop gets it replaced.
-        async with httpx.AsyncClient(
-            verify=self.tls, timeout=self.timeout, follow_redirects=False, trust_env=False, proxy=self.through
-        ) as client:
-            await _post(client, self.url, sent, body, self.timeout)
+        # A transport is bound to its event loop, and a handler that blocks the loop gets it replaced.
+        # A client of httpx would give the address, which may be a secret, to its logger and to Sentry.
+        async with httpx.AsyncHTTPTransport(
+            verify=self.tls, trust_env=False, proxy=self.through
+        ) as transport:
+            await _post(transport, self.url, sent, body, self.timeout)
 
 
 def sign(secret: bytes, event_id: str, timestamp: str, body: bytes) -> str:
@@ -202,13 +203,15 @@ def verify(
 
 
 async def _post(
-    client: httpx.AsyncClient, url: str, headers: Mapping[str, str], body: bytes, timeout: float
+    transport: httpx.AsyncHTTPTransport, url: str, headers: Mapping[str, str], body: bytes, timeout: float
 ) -> None:
+    request = httpx.Request("POST", url, headers=headers, content=body)
+    request.headers.setdefault("Accept", "*/*")
     try:
         # httpx applies its timeout to each read. A receiver that sends a byte a second would never reach it.
         async with (
             asyncio.timeout(timeout),
-            client.stream("POST", url, headers=headers, content=body) as response,
+            aclosing(await transport.handle_async_request(request)) as response,
         ):
             if response.is_success:
                 return

@@ -27,6 +27,7 @@ from tidelog.monitor.security.limits import (
 )
 from tidelog.monitor.security.proxies import last_value, only_value
 from tidelog.monitor.security.signing import Signer
+from tidelog_postgres.unrecorded import unrecorded
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -165,7 +166,8 @@ class Gate:
             scope["tidelog.visit"] = visit
             if request.method not in _SAFE_METHODS and access.channel == "web":
                 visit.form, body = await _read_form(request, visit)
-            await self._app(scope, body, send_with_headers)
+            with unrecorded():  # the bodies of requests have payloads
+                await self._app(scope, body, send_with_headers)
         except Exception as error:
             if is_started:
                 raise
