@@ -53,7 +53,7 @@ async def fill(settings):
     story.report("q/unroutable", "Unroutable", reason=ERROR)
     story.report("q/returned", "Returned", reason=ERROR, next_due="2100-01-01T00:00:00Z")
     lease = {"job_id": "q/runs", "attempt": 1, "progress": {"done": 1, "message": ERROR}}
-    story.do("heartbeat", worker_id="worker-1", leases=[lease])
+    story.do("heartbeat", worker_id="worker-1", leases=[lease], lease_seconds=600)
     story.do("purge", job_id="q/0")
     await initialise(settings)
     async with await Projection.connect(settings.postgres, archive=True) as projection:
