@@ -88,6 +88,24 @@ async def share_connections():
     sentry.capture_message("done")
 
 
+async def use_task_table():
+    import django
+    from django.conf import settings
+
+    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}})
+    django.setup()
+    from tidelog.django.task_table import TaskTable, create_table
+
+    def work():
+        create_table("default")
+        table = TaskTable("default", "tidelog")
+        assert table.exists()
+        table.add("key", value().encode())
+        sentry.capture_message("done")
+
+    await asyncio.to_thread(work)
+
+
 async def initialize_late():
     connection = await Connector(PostgresAddress.resolve(DSN), timeout=30).connect()
     sentry = start_sentry()

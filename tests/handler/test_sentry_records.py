@@ -65,6 +65,11 @@ def test_the_statements_of_the_application_on_the_same_connection_are_recorded(r
         assert any(statement.startswith("INSERT INTO orders") for statement in recorded)
 
 
+def test_the_table_of_django_tasks_in_sqlite(run):
+    received = run("use_task_table")
+    assert (received.breadcrumbs, received.span_names) == ([], set())
+
+
 def test_each_kind_of_statement_on_a_connection_that_is_older_than_sentry(run):
     received = run("initialize_late")
     assert (received.queries, received.span_names) == (set(), {"request"})

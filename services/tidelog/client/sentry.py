@@ -19,6 +19,7 @@ from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, is_ours, redacted
 _Object: TypeAlias = dict[str, Any]
 
 _CALLERS_OF_DRIVERS: Final = (
+    "tidelog.django.task_table.",
     "tidelog.log.",
     "tidelog.outbox.",
     "tidelog.values.stores.",

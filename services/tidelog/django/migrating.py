@@ -20,6 +20,7 @@ from tidelog.log.port import LogError
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError
 from tidelog_postgres.errors import ProjectionUnavailable
+from tidelog_postgres.unrecorded import unrecorded
 
 
 def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = None, **_: object) -> None:
@@ -99,7 +100,7 @@ def _create_outbox(alias: str, settings: Settings) -> None:
     for other in settings.outbox:
         if database_name(other) == database_name(address):
             asyncio.run(create(other))
-    with connections[alias].cursor() as cursor:
+    with unrecorded(), connections[alias].cursor() as cursor:
         cursor.execute("SELECT to_regnamespace('tidelog') IS NULL")
         if cursor.fetchone()[0]:
             raise CommandError(

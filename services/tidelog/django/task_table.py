@@ -10,6 +10,8 @@ from typing import Any, Final, NamedTuple
 from django.apps.registry import Apps
 from django.db import connections, models
 
+from tidelog_postgres.unrecorded import unrecorded
+
 _TABLE: Final = "tidelog_unsent_task"
 _OWN: Final = f"FROM {_TABLE} WHERE db_alias = %s AND prefix = %s"
 _BATCH_ROWS: Final = 500
@@ -48,9 +50,14 @@ class TaskRow(NamedTuple):
 
 def create_table(alias: str) -> None:
     """Create the table, unless it exists."""
-    if _TABLE not in connections[alias].introspection.table_names():
-        with connections[alias].schema_editor() as editor:
+    if not _has_table(alias):
+        with unrecorded(), connections[alias].schema_editor() as editor:
             editor.create_model(_UnsentTask)
+
+
+def _has_table(alias: str) -> bool:
+    with unrecorded():
+        return _TABLE in connections[alias].introspection.table_names()
 
 
 class TaskTable:
@@ -62,7 +69,7 @@ class TaskTable:
 
     def exists(self) -> bool:
         """Whether `migrate` has created the table. A failed query would end a transaction on Postgres."""
-        if self.alias not in _migrated and _TABLE in connections[self.alias].introspection.table_names():
+        if self.alias not in _migrated and _has_table(self.alias):
             _migrated.add(self.alias)
         return self.alias in _migrated
 
@@ -126,5 +133,5 @@ class TaskTable:
     def _cursor(self) -> Iterator[Any]:
         """The driver's cursor. Django's would pass the arguments of tasks to its debug log and to Sentry."""
         connection = connections[self.alias]
-        with connection.cursor() as wrapper, connection.wrap_database_errors:
+        with unrecorded(), connection.cursor() as wrapper, connection.wrap_database_errors:
             yield wrapper.cursor
