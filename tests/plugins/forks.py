@@ -19,6 +19,11 @@ _MODULES = (
     "tidelog.admin.move",
     "tidelog.log.kafka.log",
     "tidelog.monitor.app",
+    "tidelog.monitor.serving",
+    "uvicorn.protocols.http.h11_impl",
+    "rich.console",
+    "rich.table",
+    "psutil",
 )
 """The slowest imports of the roles and the dashboard."""
 _READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*")

@@ -1,12 +1,14 @@
 """Starts `python -m MODULE` as a fork of a process that has already imported what the module needs.
 
 The imports of a role take more CPU time than most of its tests. A fork has its own arguments, folder,
-environment and output, receives signals, and ends as any Python program does. The forks of
-`multiprocessing` would skip the exit handlers, one of which stops the embedded Postgres.
+environment and output, and receives signals. At its end it waits for its threads and runs its exit handlers,
+one of which stops the embedded Postgres. The forks of `multiprocessing` would skip these handlers.
+It skips only the interpreter's last step, the teardown of all modules, which costs as much as most commands.
 
 This file is also the server's program, so it imports only the standard library.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -131,7 +133,19 @@ def _run(words: list[str], folder: str, variables: dict[str, str]) -> None:
     runpy.run_module(words[0], run_name="__main__", alter_sys=True)
 
 
+def _skip_teardown(exit_codes: list[int]) -> None:
+    """The last exit handler. After an error, there is no exit code yet, and Python ends as usual."""
+    if exit_codes:
+        gc.collect()  # an unclosed object may still complain
+        with suppress(OSError, ValueError):  # Python reports what it cannot write
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(exit_codes[0])
+
+
 def main() -> None:
+    exit_codes: list[int] = []
+    atexit.register(_skip_teardown, exit_codes)  # before the imports, so that it runs after their handlers
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C interrupts the tests, which then stop the server
     select.select([0], [], [])
     gc.disable()
@@ -147,7 +161,12 @@ def main() -> None:
         os.closerange(0, 3)
         _report(pid, reports)
     os.close(reports)
-    _run(*json.loads(request))
+    try:
+        _run(*json.loads(request))
+    except SystemExit as ended:
+        if isinstance(ended.code, int):
+            exit_codes.append(ended.code)
+        raise
 
 
 if __name__ == "__main__":
