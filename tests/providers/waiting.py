@@ -13,15 +13,20 @@ _SECONDS = 60.0
 _FIRST_PAUSE_SECONDS = 0.02
 """Asking again at once would take the CPU time of the processes that a test waits for."""
 _LONGEST_PAUSE_SECONDS = 0.2
+_PAUSE_FACTOR = 4
+"""After a slow call, such as a command, the pause may be this many times as long as the call."""
 
 
 def wait_until(condition: Callable[[], Any], seconds: float = _SECONDS) -> Any:
     """Wait in this thread. The test fails after `seconds`."""
-    began = time.monotonic()
+    began = called_at = time.monotonic()
     while not (result := condition()):
-        waited = time.monotonic() - began
+        now = time.monotonic()
+        waited = now - began
         assert waited < seconds, f"The result was still {result!r} after {seconds:g} s."
-        time.sleep(min(_FIRST_PAUSE_SECONDS + waited / 5, _LONGEST_PAUSE_SECONDS))
+        longest = max(_LONGEST_PAUSE_SECONDS, _PAUSE_FACTOR * (now - called_at))
+        time.sleep(min(_FIRST_PAUSE_SECONDS + waited / 5, longest))
+        called_at = time.monotonic()
     return result
 
 
