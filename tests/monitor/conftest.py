@@ -1,5 +1,6 @@
 """A running monitor, and monitors without services."""
 
+import asyncio
 import re
 import signal
 import socket
@@ -29,8 +30,19 @@ class _Projected(Installation):
     def run(self, *arguments: str):
         result = super().run(*arguments)
         if arguments[0] != "monitor" and "--json" not in arguments:
-            super().run("queues")
+            super().run("queues", "--json")
         return result
+
+
+@contextmanager
+def _without_running_loop() -> Iterator[None]:
+    """Let a command run its own event loop. Playwright's counts as running, although it is suspended."""
+    suspended = asyncio._get_running_loop()  # noqa: SLF001
+    asyncio._set_running_loop(None)  # noqa: SLF001
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(suspended)  # noqa: SLF001
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +53,11 @@ class Site:
     address: str
 
     def run(self, *arguments: str) -> str:
-        """The output of a command. It runs in a child process, because Playwright occupies the event loop."""
-        with self.installation.start(*arguments) as process:
-            output = process.output()
-            assert process.end() == 0, process.said
-        return output.strip()
+        """The output of a command, which must succeed. It does not wait for the tables."""
+        with _without_running_loop():
+            result = Installation.run(self.installation, *arguments)
+        assert result.exit_code == 0, result.output
+        return result.stdout.strip()
 
     def token(self, name: str, scopes: str) -> str:
         """A new token."""
