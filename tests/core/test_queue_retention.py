@@ -1,8 +1,7 @@
-"""The retention of single queues, with ended jobs on the disk, takeovers, and the engine of 0.11.0."""
+"""The retention of single queues, with ended jobs on the disk, and takeovers."""
 
 from random import Random
 
-import orjson
 import pytest
 from tests.core.playing import cancel, claim, dead, enqueue, report, success
 from tests.core.stored import ArchivedPartition, StoredPartition, events_of
@@ -96,15 +95,3 @@ def test_jobs_that_a_queue_keeps_take_no_memory_even_after_a_rollback(archived):
     archived.state.jobs.loaded_bytes = 0
     assert (purged_by(archived, 89 * DAY), archived.state.jobs.loaded_bytes) == (set(), 0)
     assert purged_by(archived, 91 * DAY) == {"q/a"}
-
-
-def test_a_job_keeps_its_time_if_an_older_engine_drops_the_settings():
-    partition = StoredPartition()
-    play(partition, 0, *declarations("q", 90 * DAY), enqueue("q/a"), cancel("q/a"))
-    known = orjson.loads(partition.changelog["q"]).items()
-    partition.changelog["q"] = orjson.dumps(
-        {name: value for name, value in known if name in ("version", "name")}
-    )
-    partition.restart()
-    assert purged_by(partition, 89 * DAY) == set()
-    assert purged_by(partition, 91 * DAY) == {"q/a"}

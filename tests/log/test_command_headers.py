@@ -1,4 +1,4 @@
-"""The fields that the last release's engine lacks travel in a header, and arrive unchanged."""
+"""Some fields of commands travel in a header, and arrive unchanged."""
 
 import orjson
 import pytest

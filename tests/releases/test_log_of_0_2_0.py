@@ -17,9 +17,6 @@ WHERE t.name = ANY($1) ORDER BY t.name, p.partition, r.id
 """
 COUNTS = "SELECT count(*) - count(block), count(block) FROM tidelog_log.stored WHERE partition_id < 3000000"
 """Rows and blocks, without replies."""
-CHECK_OF_0_11_0 = """
-SELECT tidelog_log.is_finalized(), EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12)
-"""
 
 
 @pytest.fixture
@@ -60,9 +57,8 @@ async def test_it_opens_whole_and_is_then_packed_and_compacted(tables, postgres_
     assert superseded > 0
 
 
-async def test_appends_write_blocks_at_once_and_the_last_release_knows_that(tables, postgres_dsn):
+async def test_appends_write_blocks_at_once(tables, postgres_dsn):
     async with await PostgresLog.open(postgres_dsn) as log:
         await append(log, record(TOPICS.transitions, "x" * 20_000))
     [(_, blocks)] = await tables.tuples(COUNTS)
     assert blocks == 1
-    assert await tables.tuples(CHECK_OF_0_11_0) == [(True, True)]

@@ -12,7 +12,6 @@ from tidelog import App
 from tidelog.core.state import silences
 from tidelog.log.address import open_log
 from tidelog.roles.worker import queue_limits
-from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.instants import SECOND
 from tidelog_projections.projection import Projection
 
@@ -83,26 +82,6 @@ async def test_limits_hold_from_the_first_job_and_restarts_change_nothing(site, 
     async with site.engine(), worker(site, queues, rate="2/d"):
         await run_other_job(site)
     assert (await mail_row(site), await leased_mails(site)) == (before, 2)
-
-
-async def test_under_an_engine_without_the_command_only_the_limited_queue_waits(site, monkeypatch, caplog):
-    async with AsyncExitStack() as later:
-        with monkeypatch.context() as old_release:
-            old_release.delitem(COMMANDS_BY_TYPE, "declare_limits")
-            async with site.engine():
-                async with worker(site):
-                    await run_other_job(site)
-                assert not [each for each in caplog.records if each.levelname == "ERROR"]
-                await enqueue_mails(site, 3)
-                await later.enter_async_context(worker(site, rate="2/d"))
-                await until(lambda: "need engines of 0.12.0" in caplog.text, BOUND)
-                await run_other_job(site)
-                assert await leased_mails(site) == 0
-        async with site.engine():
-            await until(lambda: site.ran.count("mail") >= 2, BOUND)
-            await run_other_job(site)
-            assert await leased_mails(site) == 2
-            await later.aclose()
 
 
 async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_none(site, monkeypatch):
