@@ -137,7 +137,7 @@ upgrade: $(READY) ## Go forward, back and forward with the last release while jo
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
 	@$(if $(ARGS),true,$(BIN)/python -m pytest tests/deploy/from_releases.py)
 
-release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.12.0, and COMMIT unless it is HEAD
+release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.13.0, and COMMIT unless it is HEAD
 	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)
 
 docs: $(READY) ## Build the documentation site into build/site

@@ -24,10 +24,10 @@ secretGenerator:
 
 @pytest.fixture
 def render(tmp_path):
-    def render(*parts: str, tag: str = "0.12.0"):
+    def render(*parts: str, tag: str = "0.13.0"):
         folder = tmp_path / uuid4().hex
         folder.mkdir()
-        text = "".join([BLOCKS["Overlay"], *parts]).replace("0.12.0", tag)
+        text = "".join([BLOCKS["Overlay"], *parts]).replace("0.13.0", tag)
         text = text.replace("../tidelog/deploy", os.path.relpath(DEPLOY, folder))
         (folder / "kustomization.yaml").write_text(text, encoding="utf-8")
         return kustomize(folder)
@@ -50,7 +50,7 @@ def names(resources, kind):
 def test_the_overlay_replaces_the_images_and_can_remove_the_scaler(render) -> None:
     resources = render(BLOCKS["Overlay, continued"])
     images = {pod["containers"][0]["image"] for pod in pods(resources).values()}
-    assert images == {"registry.example/tidelog:0.12.0", "registry.example/shop:1"}
+    assert images == {"registry.example/tidelog:0.13.0", "registry.example/shop:1"}
     assert not names(resources, "ScaledObject")
 
 
@@ -92,7 +92,7 @@ def test_the_monitor_can_stay_ready_while_kafka_is_down(render) -> None:
 
 
 def test_a_new_tag_can_make_a_new_job(render) -> None:
-    for tag in ("0.12.0", "0.12.1-2"):
+    for tag in ("0.13.0", "0.13.1-2"):
         resources = render(PREFIX, BLOCKS["A Job for each tag"], tag=tag)
         assert names(resources, "Job") == [f"shop-tidelog-init-{tag}"]
 

@@ -9,8 +9,8 @@ from confluent_kafka.admin import AdminClient
 from tests.deploy.containers import KAFKA, POSTGRES_ONLY, SECONDS, Host, from_compose, moving
 from tests.providers.kafka import running_own_kafka
 from tests.providers.waiting import wait_until
+from tests.releases.continuing.shop import assert_reads_as_stored
 from tests.releases.stored import KEEP_EVERYTHING, Release
-from tests.releases.test_installations import assert_reads_as_stored
 
 from tidelog.log.address import open_log
 from tidelog.log.postgres.log import PostgresLog

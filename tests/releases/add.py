@@ -1,4 +1,4 @@
-"""Records a release for the tests of this folder: `make release VERSION=0.12.0 COMMIT=…`.
+"""Records a release for the tests of this folder: `make release VERSION=0.13.0 COMMIT=…`.
 
 The modules of `recording` run with the release's own code and dependencies. Files that exist are kept,
 because what a release has promised never changes. The installation on Kafka needs Java.
@@ -44,7 +44,7 @@ def main() -> None:
     if not commit:
         parser.error(f"the git history has no commit {arguments.commit!r}")
     if not re.fullmatch(r"\d+\.\d+\.\d+", arguments.version):
-        parser.error(f"the version must look like 0.12.0, not {arguments.version!r}")
+        parser.error(f"the version must look like 0.13.0, not {arguments.version!r}")
     if Release(arguments.version).is_before(LAST_RELEASE.version):
         parser.error(f"the version must not be before {LAST_RELEASE}, which is recorded already")
     target = FOLDER / arguments.version

@@ -23,7 +23,7 @@ TESTS = (
 )
 OTHER_PAGES = ("quick-start.md", "kafka.md")
 """The tutorial, and the page on which the README's example for Kafka builds."""
-CHANGED_OUTPUTS = {"how-to/arguments.md": ('"1.10","api_key":null}', '"1.10"}')}
+CHANGED_OUTPUTS: dict[str, tuple[str, str]] = {}
 """What an unchanged example prints differently now. The changelog must name each difference."""
 
 

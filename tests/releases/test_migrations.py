@@ -9,7 +9,7 @@ import pytest
 from tests.cli.running import Installation
 from tests.postgres.test_attachments import upgrade
 from tests.projections.tables import Tables
-from tests.releases.stored import LAST_RELEASE, RELEASES, Release
+from tests.releases.stored import LAST_RELEASE, Release
 
 from tidelog.log.postgres.session import read_schema
 from tidelog_postgres.errors import SchemaTooNew
@@ -63,15 +63,7 @@ async def tables_worked_through(dsn, schema):
         return {name for name, _, _ in before - set(await tables.tuples(WORK))}
 
 
-@pytest.mark.parametrize("release", [each for each in RELEASES if not each.is_before("0.4.0")], ids=str)
-async def test_no_upgrade_works_through_an_existing_table(release, postgres_dsn, tmp_path):
-    await release.restore(postgres_dsn, tmp_path)
-    for schema in (LOG, PROJECTION):
-        found = await tables_worked_through(postgres_dsn, schema)
-        assert found == set(), 'Readers would wait for that. See "Changing SQL" in CONTRIBUTING.md.'
-
-
-async def test_that_check_finds_each_kind_of_long_work(postgres_dsn):
+async def test_the_check_of_upgrades_finds_each_kind_of_long_work(postgres_dsn):
     await upgrade(postgres_dsn)
     later = followed_by(
         PROJECTION,

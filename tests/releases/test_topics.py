@@ -1,6 +1,7 @@
-"""A source, a sink and a dead-letter topic continue where a release has stopped them."""
+"""On Kafka, a source, a sink, a dead-letter topic and the jobs of tenants continue where they stopped."""
 
 import asyncio
+import shutil
 import signal
 
 import pytest
@@ -8,7 +9,9 @@ from tests.cli.running import PROCESS_SECONDS, Installation
 from tests.providers.waiting import wait_until
 from tests.releases import depot
 from tests.releases.broker import running_broker, settings_of
-from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES
+from tests.releases.continuing import tenants
+from tests.releases.restored import Site
+from tests.releases.stored import KEEP_EVERYTHING, RELEASES
 
 ORDERS = [*depot.WRITTEN, *depot.UNWRITTEN, *depot.ENQUEUED, *depot.UNREAD]
 FAILURES = {0: b"Quarantined", 2: b"DeadLettered", 5: b"Quarantined", 6: b"DeadLettered", 8: b"DeadLettered"}
@@ -16,16 +19,16 @@ FAILURES = {0: b"Quarantined", 2: b"DeadLettered", 5: b"Quarantined", 6: b"DeadL
 
 
 @pytest.fixture(params=RELEASES[4:], ids=str)
-def installation(request, java, postgres_dsn, tmp_path):  # noqa: ARG001
+def site(request, java, postgres_dsn, tmp_path):  # noqa: ARG001
     asyncio.run(request.param.restore_on_kafka(postgres_dsn, tmp_path))
-    (tmp_path / "tests").symlink_to(FOLDER.parent)
     with running_broker(tmp_path / "broker", tmp_path / "kafka/data") as broker:
-        yield Installation(tmp_path, KEEP_EVERYTHING | settings_of(broker, tmp_path)).having(
-            postgres=postgres_dsn
-        )
+        installation = Installation(tmp_path, KEEP_EVERYTHING | settings_of(broker, tmp_path))
+        site = Site(request.param, installation.having(postgres=postgres_dsn))
+        site.deploy()
+        yield site
 
 
-def test_each_stored_record_gets_one_output_or_one_dead_letter(installation):
+def check_that_each_record_gets_one_output_or_one_dead_letter(installation):
     address = installation.variables["TIDELOG_LOG"]
 
     def read(topic):
@@ -41,7 +44,6 @@ def test_each_stored_record_gets_one_output_or_one_dead_letter(installation):
             said = "".join(process.said)
         assert said.count("Traceback") == lost_parcels, said
 
-    assert installation.run("init").exit_code == 0
     assert (len(read(depot.SHIPMENTS)), len(read(depot.FAILED))) == (1, 1)
     run_until(shipments=5, lost_parcels=2)
 
@@ -60,3 +62,21 @@ def test_each_stored_record_gets_one_output_or_one_dead_letter(installation):
         assert depot.HEADER in letter.headers
     runs = (installation.folder / "runs.txt").read_text(encoding="utf-8").split()
     assert sorted(map(int, runs)) == [3, 5, 6, 7, 8, 9]
+
+
+def check_that_a_lost_folder_is_not_created_again(site):
+    shutil.rmtree(site.installation.folder / "values")
+    assert "cannot use large values" in site.installation.run("init").output
+    assert not (site.installation.folder / "values").exists()
+
+
+def test_a_stored_installation_continues(site):
+    has_tenants = not site.release.is_before("0.12.0")
+    site.run("init")
+    if has_tenants:
+        tenants.check_tables(site)
+    check_that_each_record_gets_one_output_or_one_dead_letter(site.installation)
+    if has_tenants:
+        with site.running("engine"), site.running("projector"):
+            tenants.finish_jobs(site)
+        check_that_a_lost_folder_is_not_created_again(site)

@@ -1,4 +1,4 @@
-"""An upgrade leaves the same schemas as a new installation, and replaces only what it must."""
+"""An upgrade replaces only what it must."""
 
 import asyncio
 import re
@@ -8,7 +8,6 @@ import pytest
 from tests.postgres.test_attachments import PG_DUMP, upgrade
 from tests.projections.tables import Tables
 from tests.providers.postgres import create_database, drop_database
-from tests.releases.stored import RELEASES
 
 from tidelog.log.postgres.session import read_schema
 from tidelog_postgres.errors import SchemaTooNew
@@ -17,7 +16,6 @@ from tidelog_projections.versions import PROJECTION
 
 LOG = read_schema()
 SECONDS = 20
-ADVICE = "If you have changed a functions.sql, add a numbered file, so that installed databases run it again."
 ROW_VERSIONS = """
 SELECT oid, xmin::text FROM pg_proc WHERE pronamespace::regnamespace::text LIKE 'tidelog%'
 UNION ALL SELECT oid, xmin::text FROM pg_class WHERE relnamespace::regnamespace::text LIKE 'tidelog%'
@@ -40,7 +38,7 @@ async def respell_views(dsn):
             await tables.rows(statement)
 
 
-async def definitions(dsn, *, sort_columns=False):
+async def definitions(dsn):
     """What pg_dump writes for each object of Tidelog's schemas, except for the sequences of topics."""
     await respell_views(dsn)
     process = await asyncio.create_subprocess_exec(
@@ -49,12 +47,12 @@ async def definitions(dsn, *, sort_columns=False):
     output, _ = await process.communicate()
     assert process.returncode == 0
     script = output.decode().partition("--\n-- PostgreSQL database dump complete")[0]
+    # Postgres 18 names these after the table's first name, or after its present one in a dump of Postgres 16.
+    script = re.sub(r"CONSTRAINT \w+_not_null (?=NOT NULL)", "", script)
     _, *parts = re.split(r"--\n-- Name: (.*)\n--\n", script)
     found = {}
     for name, text in zip(parts[::2], parts[1::2], strict=True):
         lines = [line for line in text.splitlines() if line and not line.startswith("SET default_")]
-        if sort_columns and "Type: TABLE;" in name:
-            lines = sorted(line.rstrip(",") for line in lines)
         if not name.startswith("record_ids_"):
             found[name] = lines
     return found
@@ -73,22 +71,6 @@ async def new_dsn(postgres_server):
     await upgrade(dsn)
     yield dsn
     await drop_database(postgres_server, dsn)
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-async def test_an_upgraded_database_equals_a_new_one(release, postgres_dsn, new_dsn, tmp_path):
-    await release.restore(postgres_dsn, tmp_path)
-    await upgrade(postgres_dsn)
-
-    sort_columns = release.version == "0.1.0"  # 0.2.0 has changed their order for new databases
-    upgraded = await definitions(postgres_dsn, sort_columns=sort_columns)
-    new = await definitions(new_dsn, sort_columns=sort_columns)
-
-    kinds = {re.search(r"Type: ([A-Z ]+)", name)[1] for name in new}
-    assert kinds >= {"TABLE", "INDEX", "CONSTRAINT", "FUNCTION", "PROCEDURE", "VIEW", "TRIGGER", "ACL"}
-    assert sorted(upgraded) == sorted(new), ADVICE
-    for name, lines in new.items():
-        assert upgraded[name] == lines, f"{name} differs. {ADVICE}"
 
 
 async def test_a_start_on_current_schemas_waits_for_no_upgrade_and_changes_nothing(new_dsn):

@@ -51,7 +51,7 @@ def main(target):
     changelog.take_changes = lambda state: list(map(collector.add, take_changes(state)))
     changelog.position_change = lambda *arguments: collector.add(position_change(*arguments))
     os.chdir(os.environ["RELEASE_SOURCE"])
-    options = ["-q", "-W", "ignore", "--hypothesis-seed=0", "-k", "not postgres and not kafka"]
+    options = ["-q", "-W", "ignore", "-k", "not postgres and not kafka"]
     if pytest.main([*options, "tests/core", "tests/roles/engine/test_input.py"]):
         raise SystemExit("the release's tests have failed")
     (target / "state.jsonl").write_text("".join(sorted(collector.lines)), encoding="utf-8")

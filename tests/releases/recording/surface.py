@@ -164,7 +164,7 @@ def _json_fields(value, prefix=""):
 def _run(line):
     result = CliRunner().invoke(command_line, [*line.split(), "--json"])
     assert result.stdout.startswith("{"), f"tidelog {line}: {result.output}"
-    return json.loads(result.stdout)
+    return json.JSONDecoder().raw_decode(result.stdout)[0]  # `history --since` prints one for each line
 
 
 def _until(condition):
@@ -197,6 +197,7 @@ async def _start_batch_and_workflow():
 _QUESTIONS = """
 enqueue echo --queue orders --key child --parent orders/later
 enqueue echo --queue orders --key later
+enqueue echo --queue orders --key tenant --concurrency-key acme --payload {"text":"a"}
 jobs
 job orders/child
 job billing/declined
@@ -239,6 +240,16 @@ resume-schedule orders/every-minute
 erase user-42
 observers skip sink:echo orders/later
 check shop:app --replay
+keys orders --key acme --limit 2 --rate 5/s --weight 3
+keys orders --key acme --pause
+keys orders
+keys --all-queues
+keys orders --key acme --resume
+history --since 1h
+history --since 1h --by-key
+what-if --queue orders --key acme --weight 2
+observers hand-over audit shop
+doctor --acknowledge
 """
 
 

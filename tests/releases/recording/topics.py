@@ -12,7 +12,9 @@ from pathlib import Path
 
 from tests.releases import depot
 from tests.releases.broker import running_broker, settings_of
-from tests.releases.recording.installation import check_log, dump_postgres, run, running, save, until
+from tests.releases.recording import tenants
+from tests.releases.recording.installation import check_log, dump_postgres, save
+from tests.releases.recording.processes import run, running, until
 
 from tidelog import App, Settings
 from tidelog.log.address import open_log
@@ -35,7 +37,8 @@ async def build(address):
         await log.create_topics(
             [TopicSpec(name, 1) for name in (depot.ORDERS, depot.FAILED, depot.SHIPMENTS)]
         )
-    with running("projector"), running("engine"), running("observe", depot.APP, "--observer", "source:ship"):
+    source = ("observe", depot.APP, "--observer", "source:ship")
+    with running("projector"), running("engine") as engine, running(*source) as reader:
         async with App(Settings()).client() as client:
             with running("worker", depot.APP, "--quarantine-after", "0"):
                 with running(
@@ -47,6 +50,11 @@ async def build(address):
                 await until_jobs(Succeeded=2, Quarantined=2, DeadLettered=1, AwaitingParent=1)
             await depot.produce(address, depot.ENQUEUED)
             await until_jobs(Succeeded=2, Quarantined=2, DeadLettered=1, AwaitingParent=2, Scheduled=1)
+        reader.terminate()
+        reader.wait()
+        await tenants.leave_jobs_waiting()
+        await tenants.crash(engine)
+    await tenants.enqueue_in_sql(os.environ["TIDELOG_POSTGRES"])
     await depot.produce(address, depot.UNREAD)
     await check_log(address)
 
