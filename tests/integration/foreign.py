@@ -111,7 +111,7 @@ class CommandSender:
 
     def __init__(self, brokers: str, prefix: str, **options: str) -> None:
         self.client_id = f"foreign-{uuid4().hex}"
-        self._producer = Producer({"bootstrap.servers": brokers, "acks": "all", **options})
+        self._producer = Producer({"bootstrap.servers": brokers, **options})
         self._topic = f"{prefix}.commands"
         self.replies = TopicReader(brokers, f"{prefix}.replies", "replies")
 

@@ -7,6 +7,7 @@ import pytest
 from tests.projections.log import TOPICS, log_of, project
 from tests.projections.story import at_start, random_story
 from tests.projections.tables import Tables
+from tests.providers.pgbouncer import DEFAULTS, running_pgbouncer
 from tests.providers.postgres import in_database
 from tests.providers.proxy import Link
 from tests.providers.waiting import until
@@ -19,8 +20,14 @@ from tidelog_projections.read.jobs import JobFilter, page
 from tidelog_projections.rebuild import Rebuild
 
 
-async def test_everything_works_behind_a_pooler(postgres_dsn: str, pgbouncer: str) -> None:
-    dsn = in_database(pgbouncer, urlsplit(postgres_dsn).path[1:])
+@pytest.fixture(params=["", DEFAULTS], ids=["transactions", "defaults"])
+def pooler(request, postgres_server):
+    with running_pgbouncer(postgres_server, request.param) as address:
+        yield address
+
+
+async def test_everything_works_behind_a_pooler(postgres_dsn: str, pooler: str) -> None:
+    dsn = in_database(pooler, urlsplit(postgres_dsn).path[1:])
     story = random_story(seed=3, steps=200)
     log = await log_of(story)
     log.store.append(story.changelog(TOPICS))

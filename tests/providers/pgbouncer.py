@@ -28,6 +28,8 @@ pool_mode = transaction
 default_pool_size = 4
 server_round_robin = 1
 """
+DEFAULTS = "pool_mode = session\ndefault_pool_size = 20\nserver_round_robin = 0"
+"""As `more_settings`, these restore PgBouncer's own defaults."""
 
 
 @contextmanager

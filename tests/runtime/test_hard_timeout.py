@@ -26,9 +26,7 @@ if dsn := os.environ.get("DSN"):
 
     # The server is far away.
     sys.addaudithook(lambda name, a: name == "http.client.send" and a[1][:4] == b"POST" and time.sleep(0.5))
-    options = {"transport_compression_algo": "gzip"}
-    integrations = [LoggingIntegration(event_level=logging.ERROR)]
-    sentry_sdk.init(dsn, integrations=integrations, auto_enabling_integrations=False, _experiments=options)
+    sentry_sdk.init(dsn, integrations=[LoggingIntegration(event_level=logging.ERROR)])
 
 encryption = Encryption(Keys({"a": os.urandom(32)}, current="a")) if os.environ.get("ENCRYPT") else None
 app = App(redact=Redactor(patterns=["hunter2"]), encryption=encryption)

@@ -267,7 +267,7 @@ def test_under_uvicorn(own_postgres, free_port, option):
     with own_postgres() as folder:
         (folder / "api.py").write_text(API, encoding="utf-8")
         installation = Installation.at(folder)
-        arguments = "api:api", f"--port={free_port}", "--timeout-worker-healthcheck=60", option
+        arguments = "api:api", f"--port={free_port}", option
         with Process.start(arguments, folder, installation.variables, "uvicorn") as server:
             server.expect("Application startup complete")
             if option == "--reload":

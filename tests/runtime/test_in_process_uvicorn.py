@@ -77,7 +77,7 @@ STARTED = "Application startup complete"
 def serving(folder, dsn, port, *options):
     (folder / "web.py").write_text(SITE, encoding="utf-8")
     variables = Installation.at(folder).having(log=dsn, postgres=dsn).variables
-    arguments = "web:api", f"--port={port}", "--no-access-log", "--timeout-worker-healthcheck=45", *options
+    arguments = "web:api", f"--port={port}", *options
     with (
         Process.start(arguments, folder, variables, "uvicorn") as server,
         httpx.Client(

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, SessionTransaction
 
 from tidelog import App, JobContext, StrictContext, current_job, outbox
@@ -103,7 +103,7 @@ def test_a_lifespan_may_enqueue():
 @pytest.mark.parametrize("connect", [Session, lambda engine: engine.connect()])
 def test_a_job_of_the_outbox_sees_what_its_transaction_has_committed(connect, tmp_path):
     own, commit = App(), SessionTransaction.commit
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
 
     @own.job("count")
     def count() -> int:
@@ -118,4 +118,5 @@ def test_a_job_of_the_outbox_sees_what_its_transaction_has_committed(connect, tm
             connection.execute(text("CREATE TABLE orders (id integer)"))
             connection.execute(text("INSERT INTO orders VALUES (1)"))
         assert [job.output_value for job in h.jobs()] == [1]
+    engine.dispose()
     assert SessionTransaction.commit is commit

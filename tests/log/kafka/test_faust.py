@@ -1,12 +1,13 @@
 """Faust apps count events rightly, although each transaction leaves a gap in the offsets."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
@@ -23,17 +24,17 @@ from tidelog.log.topics import Topics
 from tidelog_events.codec import encode_transition
 
 WAIT_SECONDS = 90.0
+NO_PERIODIC_COMMITS = {"broker_commit_interval": 3600}
+"""Such a commit could hide that a stop or a rebalance makes none."""
+SHORT_SESSION = {"broker_session_timeout": 6, "broker_heartbeat_interval": 0.5}
+"""By default, the group waits a minute for a killed worker."""
 HEAD = """\
-import asyncio, os
+import asyncio, json, os
 from tidelog.observer.faust import faust_app, transition_topic
 from tidelog.settings import Settings
 
 settings = Settings()
-seconds = float(os.environ["COMMITS"])
-app = faust_app(
-    settings, settings.prefix, topic_partitions=2, broker_commit_interval=seconds,
-    broker_session_timeout=6, broker_heartbeat_interval=0.5,
-)
+app = faust_app(settings, settings.prefix, topic_partitions=2, **json.loads(os.environ["OPTIONS"]))
 events = transition_topic(app, settings)
 
 def note(name, number):
@@ -135,6 +136,8 @@ class Stream:
     log: Log
     topics: Topics
     folder: Path
+    options: dict[str, float] = field(default_factory=dict)
+    """What a test changes of Faust's defaults."""
 
     async def write(self, numbers: range, partitions: int = 2) -> None:
         """Write an event with each number, in a transaction of its own."""
@@ -148,7 +151,8 @@ class Stream:
     @contextmanager
     def worker(self, agents: str, *options: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
         (self.folder / "stream.py").write_text(HEAD + agents, encoding="utf-8")
-        settings = {"TIDELOG_LOG": self.log.address, "TIDELOG_PREFIX": self.topics.prefix, "COMMITS": "3600"}
+        settings = {"TIDELOG_LOG": self.log.address, "TIDELOG_PREFIX": self.topics.prefix}
+        settings["OPTIONS"] = json.dumps(self.options)
         command = [sys.executable, "-m", "faust", "-A", "stream", "worker", *options]
         with subprocess.Popen(command, cwd=self.folder, env=os.environ | settings | variables) as worker:
             try:
@@ -185,9 +189,15 @@ async def stream(log: Log, topics: Topics, tmp_path: Path) -> Stream:
 
 
 @pytest.mark.parametrize(
-    "no_cython", [pytest.param("", marks=pytest.mark.main_path), pytest.param("1", marks=pytest.mark.long)]
+    ("no_cython", "options"),
+    [
+        pytest.param("", {}, marks=pytest.mark.main_path),
+        pytest.param("", NO_PERIODIC_COMMITS, marks=pytest.mark.long),
+        pytest.param("1", NO_PERIODIC_COMMITS, marks=pytest.mark.long),
+    ],
 )
-async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, monkeypatch) -> None:
+async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, options, monkeypatch) -> None:
+    stream.options = options
     monkeypatch.setenv("NO_CYTHON", no_cython)
     await stream.write(range(100))
     with stream.worker(TWO_AGENTS) as worker:
@@ -217,6 +227,7 @@ async def test_a_restart_misses_no_event_while_a_table_is_recovered(stream: Stre
 
 @pytest.mark.long
 async def test_a_takeover_misses_no_event_of_a_partition_without_a_commit(stream: Stream) -> None:
+    stream.options = NO_PERIODIC_COMMITS | SHORT_SESSION
     with stream.worker(HANGING + LATE_PAUSE):
         with stream.worker(HANGING + LATE_PAUSE):
             await stream.wait_for_members(2)
@@ -254,6 +265,7 @@ def ports_of(worker: subprocess.Popen[bytes]) -> list[int]:
 
 @pytest.mark.long
 async def test_a_rebalance_repeats_nothing_and_a_port_is_opened_only_on_request(stream: Stream) -> None:
+    stream.options = NO_PERIODIC_COMMITS
     (port,) = free_ports(1)
     await stream.write(range(20))
     with stream.worker(on_port(port) + HANGING) as first:
@@ -273,9 +285,9 @@ async def test_a_rebalance_repeats_nothing_and_a_port_is_opened_only_on_request(
 async def test_a_kill_misses_no_event_in_progress(log: Log, topics: Topics, tmp_path: Path) -> None:
     """Partition 0 hangs at its first event, partition 1 at its sixth, and partition 2 at none."""
     await log.create_topics(topics.specs(3, 1))
-    stream = Stream(log, topics, tmp_path)
+    stream = Stream(log, topics, tmp_path, SHORT_SESSION)
     await stream.write(range(45), partitions=3)
-    with stream.worker(HANGING, HANGS_AT="0 16", COMMITS="0.1"):
+    with stream.worker(HANGING, HANGS_AT="0 16"):
         await until(lambda: len(stream.seen("seen")) == 43, WAIT_SECONDS)
         async with asyncio.timeout(60):
             while await stream.committed(2) < 29:  # noqa: ASYNC110  15 events, and the markers between them

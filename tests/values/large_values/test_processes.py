@@ -461,7 +461,7 @@ def test_jobs_wait_while_an_s3_server_is_away(open_site, monkeypatch):
 
         endpoint = tell("start")
         variables = {"ENDPOINT_URL": endpoint, "ACCESS_KEY_ID": "test", "SECRET_ACCESS_KEY": "test"}
-        for name, value in (variables | {"EC2_METADATA_DISABLED": "true", "MAX_ATTEMPTS": "1"}).items():
+        for name, value in (variables | {"EC2_METADATA_DISABLED": "true"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
         site = open_site("postgres", "s3://shop/jobs")
         client, job = site.client, site.app.shout.job(text="s" * 10_000_000)
