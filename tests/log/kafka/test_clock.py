@@ -36,9 +36,14 @@ async def test_a_reading_is_repeated_after_a_temporary_error(log, topics, refuse
 
 
 @pytest.mark.parametrize(
-    ("api", "cause"), [(Api.INIT_PRODUCER_ID, "denied access"), (Api.ADD_PARTITIONS, "does not tell")]
+    ("api", "code", "cause"),
+    [
+        (Api.INIT_PRODUCER_ID, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "denied access"),
+        (Api.INIT_PRODUCER_ID, Code.UNKNOWN_SERVER_ERROR, "UnknownError"),
+        (Api.ADD_PARTITIONS, Code.INVALID_TXN_STATE, "does not tell"),
+    ],
 )
-async def test_a_broker_that_keeps_refusing_gives_no_time(log, topics, refuser, caplog, api, cause):
-    refuser.refuse(api, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, times=100)
+async def test_a_broker_that_keeps_refusing_gives_no_time(log, topics, refuser, caplog, api, code, cause):
+    refuser.refuse(api, code, times=100)
     assert await log.server_time(topics.clock_transactional_id(0)) is None
     assert cause in caplog.text

@@ -13,7 +13,9 @@ from tests.roles.engine.house import House
 
 from tidelog.admin.doctor.findings import Health
 from tidelog.admin.doctor.topics import judge_topics
+from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
+from tidelog.log.topics import KAFKA_TOPICS, NEVER_FLUSH
 
 DAY = 86_400
 
@@ -86,3 +88,21 @@ async def test_an_engine_returns_after_a_month_and_deletes_what_it_has_decided(c
         await house.until_step("enqueued q/0")
     assert sorted(await house.steps()) == [f"enqueued q/{days}" for days in (0, 30, 6, 8, 9)]
     assert "lost" not in caplog.text
+
+
+@pytest.mark.long
+async def test_several_brokers_trim_tell_their_time_and_need_no_flush(three_brokers, topics, caplog):
+    async with await open_log(f"kafka://{three_brokers.address}") as log:
+        await log.create_topics(topics.specs(3, 1))
+        producer = await log.producer()
+        for number in range(3):
+            now = await log.server_time(topics.clock_transactional_id(number))
+            assert abs(now / 1e6 - time.time()) < SECONDS
+            await producer.append([NewRecord(topics.commands, number, None, b"{}")] * 2, timeout=SECONDS)
+            tp = TopicPartition(topics.commands, number)
+            await log.trim(tp, 1, time.time() + 1)
+            assert await log.start_offset(tp) == 1
+        await log.create_topics(topics.specs(3, 1))
+        coordinators = (await log.describe_topics(KAFKA_TOPICS))["__transaction_state"]
+    assert coordinators.replicas.flush_messages == NEVER_FLUSH
+    assert "power failure" not in caplog.text

@@ -9,6 +9,7 @@ from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.client import CoordinationType
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.errors import (
+    BrokerResponseError,
     GroupCoordinatorNotAvailableError,
     GroupIdNotFound,
     IncompatibleBrokerVersion,
@@ -96,7 +97,7 @@ _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTo
 _REFUSED: Final = frozenset(
     {InvalidConfigurationError.errno, InvalidRequestError.errno, PolicyViolationError.errno}
 )
-UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
+_UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
 """What aiokafka raises if a broker lacks a request, or our version of it."""
 _CONSUMER_GROUPS: Final = frozenset({"consumer", ""})
 """A group has no protocol until a member joins. A mirror or Kafka's tools may set its offsets before."""
@@ -157,7 +158,7 @@ class KafkaAdmin:
         async def request() -> dict[str, str]:
             try:
                 response = await self._send(TopicIdsRequest(names))
-            except UNSUPPORTED:
+            except _UNSUPPORTED:
                 return dict.fromkeys(await self._request_metadata(names), "")
             found: dict[str, str] = {}
             for code, name, topic_id, *_ in response.topics:
@@ -241,7 +242,7 @@ class KafkaAdmin:
         async def alter(changes: Mapping[str, str]) -> _Result:
             try:
                 response = await self._send(IncrementalAlterConfigsRequest(topic, changes))
-            except UNSUPPORTED:
+            except _UNSUPPORTED:
                 raise LogError(
                     f"{self._connection.address} cannot change single settings of a topic. Set {setting}"
                     f" of {topic!r} with the tools of its provider."
@@ -298,7 +299,7 @@ class KafkaAdmin:
             for broker in (await self._send(MetadataRequest([]))).brokers:
                 try:
                     response = await self._send(DescribeLogDirsRequest(topic, numbers), broker[0])
-                except UNSUPPORTED:
+                except _UNSUPPORTED:
                     return None
                 for _code, _path, topics in response.folders:
                     for number, size, *_ in dict(topics).get(topic, ()):
@@ -588,6 +589,12 @@ class KafkaAdmin:
             # The client is shared, so any other refusal that it remembers may be that of another request.
             refused = self._client if isinstance(last, GroupCoordinatorNotAvailableError) else None
             raise self._connection.unavailable(action, last, refused) from last
+
+
+def is_lasting(error: LogError) -> bool:
+    """Whether `KafkaAdmin.retry` has failed because a broker lacks or refuses the request."""
+    cause = error.__cause__
+    return isinstance(cause, _UNSUPPORTED) or (isinstance(cause, BrokerResponseError) and not cause.retriable)
 
 
 def _period(seconds: float | None) -> str:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TypeVar, cast
 
 from tidelog.log.epochs import EpochLog
-from tidelog.log.kafka.admin import UNSUPPORTED, KafkaAdmin
+from tidelog.log.kafka.admin import KafkaAdmin, is_lasting
 from tidelog.log.kafka.clock import read_clock
 from tidelog.log.kafka.connection import Connection, logger, stop
 from tidelog.log.kafka.durability import make_durable
@@ -104,7 +104,7 @@ class KafkaLog(Log, EpochLog):
             if (now := await self._admin.retry("reading the clock", read)) is not None:
                 return now
         except LogError as error:
-            if not error.is_denied and not isinstance(error.__cause__, UNSUPPORTED):
+            if not is_lasting(error):
                 raise
             cause = str(error)
         message = "This engine cannot compare its clock with that of %s, so a wrong clock would move jobs. %s"
