@@ -64,7 +64,7 @@ test-system: $(READY) ## Run the other tests with servers or a browser, and the 
 	@$(PYTEST) -n $(PROCESSES) -m "not long and (slow or system and not main_path)" $(ARGS)
 
 test-long: PROCESSES = $(CORES)
-test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, most guides
+test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility
 	@$(PYTEST) -n $(PROCESSES) -m long $(ARGS)
 
 test-all: ## Run all that CI runs, and also test-long, lowest and newest

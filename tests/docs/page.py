@@ -47,8 +47,6 @@ OUTPUT: Final = "Output"
 
 _PROCESS_SECONDS: Final = 100.0
 
-_UNBUFFERED: Final = {"PYTHONUNBUFFERED": "1"}
-
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
 _CAPTURE: Final = re.compile(r"([A-Z_]+)=\$\(tidelog (.+)\)")
 _UNSERVED: Final = re.compile(r"tidelog: no worker has claimed jobs from the queue (\S+) .*\n")
@@ -255,7 +253,7 @@ class Page:
             case []:
                 self._printed = ""
             case ["tidelog", role, *_] if role in _READY:
-                process = self._roles.enter_context(Process.start(words[1:], self._folder, _UNBUFFERED))
+                process = self._roles.enter_context(Process.start(words[1:], self._folder, {}))
                 self._roles.callback(process.popen.kill)  # an orderly shutdown takes time and is not needed
                 self._started[role] = (line, process)
                 self._printed = process.expect(_READY[role])

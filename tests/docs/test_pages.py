@@ -8,7 +8,9 @@ from uuid import uuid4
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
+from tests.django_app import test_projects
 from tests.django_app.projects import PAGE as DJANGO_PAGE
+from tests.docs import test_production_page
 from tests.docs.blocks import GENERATED, MANUAL, PAGES, ROOT, Block, blocks_of
 from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
@@ -39,14 +41,7 @@ def name(page: Path) -> str:
     return str(page.relative_to(MANUAL))
 
 
-def marks_of(page: Path) -> list[pytest.MarkDecorator]:
-    """A guide that starts a role takes seconds."""
-    if page.parent.name == "how-to" and any(starts_role(block) for block in blocks_of(page)):
-        return [pytest.mark.long]
-    return []
-
-
-@pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in WITH_CODE], ids=name)
+@pytest.mark.parametrize("page", WITH_CODE, ids=name)
 def test_page(
     page: Path, postgres_dsn: str, free_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,7 +79,6 @@ def test_the_readme_on_kafka(
         running.run(replace(on_kafka, language="text", title="Output", source=events))
 
 
-@pytest.mark.long
 def test_the_agent_survives_a_crash_and_answers_in_a_browser(
     chromium, postgres_dsn: str, free_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +155,7 @@ def page_on_kafka(
     return Page(folder, dsn, monkeypatch, settings, words)
 
 
-@pytest.mark.long
+@pytest.mark.new_interpreters
 def test_the_tutorial_begins_on_postgres_and_ends_on_kafka(
     kafka: Broker | GivenBroker, postgres_dsn: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +163,26 @@ def test_the_tutorial_begins_on_postgres_and_ends_on_kafka(
     with Page(tmp_path, postgres_dsn, monkeypatch, settings, {"localhost:19092": kafka.address}) as running:
         run_all(TUTORIAL, running)
         assert App().settings.log == f"kafka://{kafka.address}"
+
+
+def test_ci_runs_every_page_with_code() -> None:
+    """`.ci/run` leaves out the tests that are marked as `long`."""
+    own_tests = {
+        AGENTS: test_the_agent_survives_a_crash_and_answers_in_a_browser,
+        DJANGO_PAGE: test_projects.test_the_page_on_postgres,
+        PRODUCTION: test_production_page.test_the_configuration_runs_a_job,
+        README: test_the_readme_on_postgres,
+        TUTORIAL: test_the_tutorial_begins_on_postgres_and_ends_on_kafka,
+    }
+    run = list(own_tests)
+    for test in (*own_tests.values(), test_page, test_page_on_kafka):
+        of_file = test.__globals__.get("pytestmark", [])
+        of_file = of_file if isinstance(of_file, list) else [of_file]
+        for mark in (*of_file, *getattr(test, "pytestmark", ())):
+            assert mark.name not in {"long", "skip", "skipif", "xfail"}, test.__name__
+            if mark.name == "parametrize":
+                run += mark.args[1]  # a page with marks of its own is no path, and so it does not count
+    assert [name(page) for page in PAGES if blocks_of(page) and page not in (*run, *GENERATED)] == []
 
 
 def run_all(page: Path, running: Page) -> None:

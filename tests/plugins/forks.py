@@ -26,7 +26,7 @@ _MODULES = (
     "psutil",
 )
 """The slowest imports of the roles and the dashboard."""
-_READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*")
+_READ_AFTER_IMPORTS = re.compile("(TIDELOG|PYTEST|TESTS)_.*|USER")
 _MAY_FORK = pytest.StashKey[bool]()
 
 
