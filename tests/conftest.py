@@ -9,6 +9,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from typer.main import get_command
 
+pytest.register_assert_rewrite("tests.releases.continuing", "tests.releases.restored")
+
 pytest_plugins = [
     f"tests.plugins.{name}"
     for name in (
