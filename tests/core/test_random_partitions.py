@@ -400,6 +400,7 @@ class PartitionsMachine(RuleBasedStateMachine):
             assert reply.message is not None
             unknown = JobId(reply.message.split()[2])
             assert unknown not in self.enqueued_before[reply.command_id] or unknown in self.maybe_unknown
+        if reply.result in (Result.UNKNOWN_PARENT, Result.BATCH_NOT_OPEN):
             self.maybe_unknown.add(self.enqueues[reply.command_id])
 
     @invariant()
@@ -439,3 +440,14 @@ TestPartitions.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
+
+
+def test_the_child_of_a_refused_member_finds_no_parent() -> None:
+    machine = PartitionsMachine()
+    machine.begin()
+    machine.enqueue("f/1", [], DependencyMode.ON_SUCCESS)
+    machine.enqueue("f/2", [], DependencyMode.ON_SUCCESS)
+    machine.enqueue_batch("f/1", parent="f/2", member="f/0")  # a job that is no batch has this id
+    machine.enqueue("a/1", ["f/0"], DependencyMode.ON_SUCCESS)
+    machine.finish()
+    assert machine.keys.keys() == {"f/1", "f/2"}
