@@ -74,7 +74,7 @@ programs: $(READY) ## Install the missing programs of the tests, with apt as roo
 	@$(BIN)/python -m tests.providers $(ARGS)
 
 prepare: $(READY) ## Download the Kafka broker and compile the tests, which each process of the first run would do
-	@$(BIN)/python -c "from tests.providers.kafka_jars import jars; jars()"
+	@$(BIN)/python -c "from tests.providers.kafka_broker import archived_classes; archived_classes()"
 	@$(WHEN_IDLE) $(BIN)/python -m pytest --collect-only -q | tail -n 1
 
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out

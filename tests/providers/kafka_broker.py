@@ -21,9 +21,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from tests.providers.kafka_jars import VERSION, KafkaMissing, NoBroker, jars, java
+from tests.providers.kafka_jars import VERSION, KafkaMissing, NoBroker, class_archive, jars, java
 from tests.providers.kafka_secured import make_listener
-from tests.providers.packages import INSTALL_SECONDS, CommandFailed, run
+from tests.providers.packages import INSTALL_SECONDS, CommandFailed, alone, run
 from tests.providers.ports import free_ports
 from tests.providers.programs import has_docker
 
@@ -60,7 +60,9 @@ _PROPERTIES = {
     # A broker that gets no CPU time for this long fences itself, and unloads its coordinators. After a kill,
     # it waits until its old session has ended.
     "broker.session.timeout.ms": "6000",
-    "broker.heartbeat.interval.ms": "200",
+    "broker.heartbeat.interval.ms": "500",
+    # An idle controller would write, flush and apply an empty record twice a second.
+    "metadata.max.idle.interval.ms": "0",
     # How often it looks for transactions that have timed out.
     "transaction.abort.timed.out.transaction.cleanup.interval.ms": "200",
     # Do not wait for more members when a group is created.
@@ -117,10 +119,9 @@ class JavaBroker(Broker):
         java_options: for its next start.
     """
 
-    java_options = _HEAP
-
     def __init__(self, folder: Path, of_cluster: Mapping[str, str] | None = None) -> None:
         self._java, self._jars = java(), jars()
+        self.java_options = self._first_java_options()
         self._folder = folder
         self._variables = dict(os.environ)  # they name its owner, even after a test has restarted it
         self.log_file = folder / "kafka.log"
@@ -128,8 +129,8 @@ class JavaBroker(Broker):
         self._parent = ThreadPoolExecutor(1, thread_name_prefix="kafka")
         self._properties = folder / "server.properties"
         port, controller_port, secured_port = free_ports(3)
-        alone = single_broker(port, controller_port)
-        properties = {"log.dirs": str(folder / "data"), **(of_cluster or alone)}
+        single = single_broker(port, controller_port)
+        properties = {"log.dirs": str(folder / "data"), **(of_cluster or single)}
         cluster_id = properties.pop("cluster.id")
         self.address = properties["advertised.listeners"].removeprefix("PLAINTEXT://")
         self.secured = None if of_cluster else make_listener(f"127.0.0.1:{secured_port}", folder)
@@ -172,6 +173,9 @@ class JavaBroker(Broker):
             self.kill()  # an orderly shutdown takes seconds, and nobody needs its data
         self._parent.shutdown()
 
+    def _first_java_options(self) -> list[str]:
+        return [*_HEAP, f"-XX:SharedArchiveFile={archived_classes()}"]
+
     def _spawn(self) -> subprocess.Popen[bytes]:
         with self.log_file.open("ab") as log:
             return subprocess.Popen(
@@ -203,8 +207,10 @@ class JavaBroker(Broker):
 
     def _command(self, main: str) -> list[str]:
         level = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
-        classes = f"{self._jars}/*:{self._folder}"  # a test may put plugins into the folder
-        return [*_END_WITH_PARENT, self._java, *self.java_options, level, "-cp", classes, main]
+        return [*_END_WITH_PARENT, self._java, *self.java_options, level, "-cp", self._class_path(), main]
+
+    def _class_path(self) -> str:
+        return f"{self._jars}/*:{self._folder}"  # a test may put plugins into the folder
 
     def _signal(self, number: signal.Signals) -> subprocess.Popen[bytes]:
         if self._process is None or self._process.poll() is not None:
@@ -215,6 +221,42 @@ class JavaBroker(Broker):
     def _wait(self, seconds: float) -> None:
         if self._process is not None:
             self._process.wait(seconds)
+
+
+class _TrainingBroker(JavaBroker):
+    """The broker whose classes go into the archive."""
+
+    def _first_java_options(self) -> list[str]:
+        return _HEAP
+
+    def _class_path(self) -> str:
+        """Java uses an archive only if the class path begins with that of the archive."""
+        return f"{self._jars}/*"
+
+
+def archived_classes() -> Path:
+    """An archive for Java's class data sharing, which saves a third of each start. It is created once."""
+    archive = class_archive()
+    with alone("kafka-classes"):
+        if not archive.exists():
+            with tempfile.TemporaryDirectory(prefix="tidelog-kafka-") as folder:
+                _archive_classes(Path(folder), archive)
+    return archive
+
+
+def _archive_classes(folder: Path, archive: Path) -> None:
+    unfinished = archive.with_suffix(".unfinished")
+    broker = _TrainingBroker(folder)
+    broker.java_options = [*_HEAP, f"-XX:ArchiveClassesAtExit={unfinished}"]
+    try:
+        broker.start()
+        _why_no_commit(broker.address, time.monotonic() + READY_SECONDS)  # loads the classes of requests
+        broker.shut_down()
+    finally:
+        broker.stop()
+    if not unfinished.exists():
+        raise NoBroker(f"Java did not archive the broker's classes:\n{broker.log_file.read_text()[-2_000:]}")
+    unfinished.rename(archive)
 
 
 class DockerBroker(Broker):

@@ -76,11 +76,20 @@ def java() -> str:
     raise KafkaMissing(f"There is no Java {JAVA_AT_LEAST} or later on the PATH.")
 
 
-@cache
+def class_archive() -> Path:
+    """Where the archive of the broker's classes belongs. It fits only one build of Java, and these jars."""
+    digest = hashlib.sha256(_java_build(java()).encode()).hexdigest()[:8]
+    return _CACHE / f"{jars().name}-{digest}.jsa"
+
+
 def _java_version(program: str) -> int:
     """The major version; 0 if it does not run."""
-    if shutil.which(program) is None:
-        return 0
-    output = subprocess.run([program, "-version"], capture_output=True, text=True, check=False).stderr
-    found = re.search(r'version "(?:1\.)?(\d+)', output)
+    found = re.search(r'version "(?:1\.)?(\d+)', _java_build(program))
     return int(found[1]) if found else 0
+
+
+@cache
+def _java_build(program: str) -> str:
+    if shutil.which(program) is None:
+        return ""
+    return subprocess.run([program, "-version"], capture_output=True, text=True, check=False).stderr

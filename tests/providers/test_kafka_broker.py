@@ -1,10 +1,11 @@
 """Which broker the tests get. A mock takes the place of testcontainers, so no Docker engine is involved."""
 
+import subprocess
 from unittest.mock import Mock
 
 import pytest
 from docker.errors import DockerException
-from tests.providers import kafka_broker
+from tests.providers import kafka_broker, kafka_jars
 from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_jars import KafkaMissing
 
@@ -53,3 +54,9 @@ def test_a_container_that_commits_is_accepted(kafka, container, tmp_path):
     broker.address = kafka.address
     broker.start()
     container.stop.assert_not_called()
+
+
+def test_java_accepts_the_archive_of_the_classes(java):  # noqa: ARG001
+    """Without `-Xshare:on`, Java would only start more slowly."""
+    options = ["-Xshare:on", f"-XX:SharedArchiveFile={kafka_broker.archived_classes()}", "-XX:+UseSerialGC"]
+    subprocess.run([kafka_jars.java(), *options, "-cp", f"{kafka_jars.jars()}/*", "-version"], check=True)
