@@ -111,7 +111,7 @@ class BulkProgress:
     @classmethod
     def read(cls, form: Mapping[str, str]) -> BulkProgress:
         """The progress in a form. Raises `Problem`."""
-        texts = {each.name: form.get(each.name, "") for each in fields(cls) if each.type == "int"}
+        texts = {each.name: form.get(each.name, "") for each in fields(cls) if each.type is int}
         texts["generation"] = form.get("generation") or "1"
         has_ids = form.get("snapshot") and form.get("bulk_id")
         if not has_ids or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
