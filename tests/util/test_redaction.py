@@ -44,12 +44,15 @@ REDACTED = [
     ("Authorization: Basic aHVudGVyMg==\nHost: a", "Authorization: ***\nHost: a"),
     ("{'Cookie': 'a=hunter2; b=2', 'Host': 'a'}", "{'Cookie': '***', 'Host': 'a'}"),
     (
-        f"/IncomingWebhook/{'0a' * 16}/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c/V2hun_ter2hunter2-hunter2 failed",
-        "/IncomingWebhook/***/***/*** failed",
+        f"url=/IncomingWebhook/{'0a' * 16}/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c/V2hun_ter2hunter2-hunter2 ok",
+        "url=/IncomingWebhook/***/***/*** ok",
     ),
     ("no hooks.example/in/QmXwZtbnRcvyHdjfKpLsTuAe.json here", "no hooks.example/in/***.json here"),
     ('"GET /in/k7Qm2xw9Zt4bn8Rc/a.png HTTP/1.1" 500', '"GET /in/***/a.png HTTP/1.1" 500'),
-    ("control characters. '/bot100:k7Qm2xw9-Zt4bn_8Rc\\n/send'", "control characters. '/bot100:***\\n/send'"),
+    (  # of `http.client`
+        "URL can't contain control characters. '/bot100:k7Qm2xw9-Zt4bn_8Rc\\n/send'",
+        "URL can't contain control characters. '/bot100:***\\n/send'",
+    ),
     ("wss://k7Qm2xw9Zt4bn8Rc.example/k7Qm2xw9Zt4bn8Rc?page=2", "wss://k7Qm2xw9Zt4bn8Rc.example/***?page=2"),
     ("sent Bearer hunter2 twice", "sent Bearer *** twice"),
     ("Command '['db', '--password', 'hunter2']' failed", "Command '['db', '--password', '***']' failed"),
@@ -76,6 +79,10 @@ HARMLESS = [
     "https://shop.example/v1beta1_custom_resources/order12345678901234/ANNUAL_REPORT_2027/r%C3%A9sum%C3%A9",
     'File "/nix/store/k7qm2xw9zt4bn8rc1vy6hd3jf5-shop/lib/jobs.py", line 3, in charge',
     "No such file or directory: '/data/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c.pdf'",
+    "No such file or directory: '/uploads/3f2b8c1e-7d4a-4e9b-a6c5-0d1e2f3a4b5c'",
+    "Permission denied: '/var/folders/zz/k7qm2xw9zt4bn8rc1vy6hd3jf50000gn/T/shop/.tidelog/postgres'",
+    "curl: cannot write /tmp/export-k7qm2xw9zt4bn8rc or file:///tmp/export-k7qm2xw9zt4bn8rc",
+    "No URL for the job default/01a2fb5b23ed7fd8bd3190b1d5593f47",
     "The jobs default/01a2fb5b23ed7fd8bd3190b1d5593f47 and eu.mail/01a2fb5b23ed7fd8bd3190b1d5593f47 failed",
 ]
 MADE_UP = "hunter2" * 4
@@ -129,7 +136,7 @@ for start in ("", "a://", "token='"):
                  "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_"):
         Redactor()(start + part * (50_000 // len(part)))
 for start in ("", "/"):
-    for part in ("/", "a.", "a.a/", "a.a,", "url:", "Abc", "a1", "a-", "%"):
+    for part in ("/", "a.", "a.a/", "a.a,", "url:", "url ", "Abc", "a1", "a-", "%"):
         Redactor()(start + part * (50_000 // len(part)))
 """
     subprocess.run(

@@ -58,13 +58,14 @@ _SECRETS: Final = (
     r"(?<![\w-])tidelog_(?P<token>[\w-]{43})(?![\w-])",
 )
 
-_PATH: Final = re.compile(
-    r"""(?:(?P<url>://[^\s/?#"'<>]++|(?i:url)[:=] ?["']?|(?:GET|POST|PUT|PATCH|DELETE) """
-    r"""|(?<![\w/.-])[\w-]++(?:\.[\w-]++)++(?=/[^\s/]*+/))|(?<![\w/.~-]))"""
-    r"""(?P<path>/(?!/)[^\s?#"'<>]*+)"""
+_BEFORE_PATHS: Final = (
+    r"""://[^\s/?#"'<>]++""",
+    r"(?<![\w/.-])[\w-]++(?:\.[\w-]++)++(?=/[^\s/]*+/)",  # a host without a scheme
+    r"(?:(?<![a-z])url|Url|URL)\b[^/\n]{1,40}+(?<![\w.~-])",  # `requests` and `http.client` quote no host
+    r"(?:GET|POST|PUT|PATCH|DELETE) ",
 )
-"""A path, and what marks it as that of a URL, if anything does. Many errors quote no scheme or no host."""
-_EXTENSION: Final = re.compile(r"\.[a-z]\w{0,7}\W{0,3}$")
+"""What marks a path as that of a URL. Whoever looks for a file needs its whole path."""
+_PATH: Final = re.compile(rf"""(?P<before>{"|".join(_BEFORE_PATHS)})(?P<path>/(?!/)[^\s?#"'<>]*+)""")
 _NAME_IN_PATH: Final = re.compile(r"%[\dA-Fa-f]{2}|[\w+=~-]{16,}+", re.ASCII)
 _WORDS: Final = re.compile(
     r"(?:[a-z]{1,20}+|[A-Z]{1,20}+(?![a-z]))?+(?:[A-Z][a-z]{2,20}+|By|Id|In|Of|On|To)*+\d*+"
@@ -146,11 +147,9 @@ def _without_user(match: re.Match[str]) -> str:
 
 
 def _without_tokens(match: re.Match[str]) -> str:
-    """A path without its random parts, which may be secrets, as in a webhook. That of a file stays whole."""
-    if not match["url"] and _EXTENSION.search(match["path"]):
-        return match[0]
+    """A path without its random parts, which may be secrets, as in a webhook."""
     path = _NAME_IN_PATH.sub(lambda name: _MASK if _is_random(name[0]) else name[0], match["path"])
-    return f"{match['url'] or ''}{path}"
+    return match["before"] + path
 
 
 def _is_random(name: str) -> bool:
