@@ -5,8 +5,8 @@ SQLAlchemy and Django.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
@@ -244,7 +244,8 @@ def _execute(connection: Any, template: str, arguments: Mapping[str, object]) ->
     """Run a statement with `{}` for each argument. Returns its number of rows, or an awaitable result."""
     if _is_async(connection):
         return _execute_async(connection, template, arguments)
-    with _own_statement(connection):
+    _autoflush(connection)
+    with unrecorded():
         if hasattr(connection, "cursor"):  # psycopg and Django
             with connection.cursor() as cursor:
                 cursor.execute(*_for_driver(connection, template, arguments))
@@ -255,15 +256,19 @@ def _execute(connection: Any, template: str, arguments: Mapping[str, object]) ->
 
 
 async def _execute_async(connection: Any, template: str, arguments: Mapping[str, object]) -> Any:
-    with _own_statement(connection):
+    if (flushing := _autoflush(connection)) is not None:
+        await flushing
+    with unrecorded():
         return await connection.execute(*_for_driver(connection, template, arguments))
 
 
-@contextmanager
-def _own_statement(connection: Any) -> Iterator[None]:
-    """Hide the block from Sentry. A session of SQLAlchemy must not flush the application's objects in it."""
-    with unrecorded(), getattr(connection, "no_autoflush", nullcontext()):
-        yield
+def _autoflush(connection: Any) -> Any:
+    """Let a session of SQLAlchemy flush now what our statement would flush, so that Sentry records that.
+
+    Since 2.1, which has added `merge_all`, that method and statements flush by the same rule. `flush` would
+    ignore `no_autoflush`, and raise in a listener of a flush. An async session returns an awaitable.
+    """
+    return connection.merge_all([]) if hasattr(connection, "merge_all") else None
 
 
 def _for_driver(connection: Any, template: str, arguments: Mapping[str, object]) -> tuple[object, ...]:

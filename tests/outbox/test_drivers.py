@@ -18,7 +18,7 @@ from django.conf import settings as django_settings
 from django.db.utils import ConnectionHandler
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from tests.log.conformance.cluster import read_to_end
 from tests.providers.postgres import create_database, drop_database
 
@@ -181,6 +181,42 @@ async def test_a_job_exists_if_its_transaction_is_committed(
     assert {record.key: decode(Enqueue, record.value or b"") for record in found} == {
         job.queue.encode(): job.command() for job in jobs
     }
+
+
+class Base(DeclarativeBase): ...
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    number: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.mark.parametrize("autoflush", [True, False])
+async def test_a_session_flushes_as_for_any_other_statement(autoflush: bool, postgres_dsn: str) -> None:
+    async with await PostgresLog.open(postgres_dsn) as log:
+        await log.create_topics(Topics().specs(partitions=1))
+    with psycopg.connect(postgres_dsn) as connection:
+        connection.execute("CREATE TABLE orders (number serial)")
+    numbers = []
+
+    def add_order(session: Any) -> Order:
+        session.autoflush = autoflush
+        session.add(order := Order())
+        return order
+
+    def work(session: Any) -> None:
+        order = add_order(session)
+        enqueue(session, "ship", app=App())
+        numbers.append(order.number)
+
+    async def work_async(session: AsyncSession) -> None:
+        order = add_order(session)
+        await enqueue(session, "ship", app=App())
+        numbers.append(order.number)
+
+    await asyncio.to_thread(with_sqlalchemy_session, postgres_dsn, work, commit=True)
+    await with_sqlalchemy_async_session(postgres_dsn, work_async, commit=True)
+    assert numbers == ([1, 2] if autoflush else [None, None])
 
 
 @pytest.mark.parametrize("use", DRIVERS, ids=lambda driver: driver.__name__.removeprefix("with_"))
