@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from django.apps.registry import Apps
-from django.db import connections, models
+from django.db import OperationalError, connections, models
 
 from tidelog_postgres.unrecorded import unrecorded
 
@@ -75,12 +75,22 @@ class TaskTable:
 
     def add(self, job_key: str, command: bytes) -> None:
         """Insert a task, as part of the open transaction."""
-        connections[self.alias].validate_no_broken_transaction()
-        self._execute(
-            f"INSERT INTO {_TABLE} (db_alias, prefix, job_key, command, command_bytes, is_set_aside)"  # noqa: S608
-            " VALUES (%s, %s, %s, %s, %s, %s)",
-            *(*self._own, job_key, command, len(command), False),
-        )
+        connection = connections[self.alias]
+        connection.validate_no_broken_transaction()
+        try:
+            self._execute(
+                f"INSERT INTO {_TABLE} (db_alias, prefix, job_key, command, command_bytes, is_set_aside)"  # noqa: S608
+                " VALUES (%s, %s, %s, %s, %s, %s)",
+                *(*self._own, job_key, command, len(command), False),
+            )
+        except OperationalError as error:
+            is_locked = getattr(error.__cause__, "sqlite_errorname", "").startswith("SQLITE_BUSY")
+            if is_locked and connection.in_atomic_block:
+                error.add_note(
+                    "An enqueue is a write, and SQLite lets no transaction wait for a write after a read. "
+                    f'Set "transaction_mode": "IMMEDIATE" in the OPTIONS of the database {self.alias!r}.'
+                )
+            raise
 
     def has(self, job_key: str) -> bool:
         """Whether a task waits here."""

@@ -5,9 +5,10 @@
 import json
 import os
 import signal
+import sqlite3
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from unittest import TestCase, mock
@@ -19,7 +20,7 @@ django.setup()
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from orders import tasks
 from orders.api import exceptions
@@ -61,6 +62,15 @@ def outage():
         server.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
+def enqueue_after_a_read_while_another_process_writes():
+    with closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
+        other.execute("BEGIN IMMEDIATE")
+        with case.assertRaises(OperationalError) as refused, transaction.atomic():
+            Order.objects.exists()
+            tasks.echo.enqueue("locked")
+    assert '"transaction_mode": "IMMEDIATE"' in refused.exception.__notes__[0]
+
+
 def enqueue():
     """Nothing of Tidelog runs yet."""
     with case.assertRaisesRegex(ImproperlyConfigured, "manage.py migrate --database default"):
@@ -87,6 +97,8 @@ def enqueue():
     tasks.echo.enqueue("manual")
     transaction.rollback()
     transaction.set_autocommit(True)
+    if connection.vendor == "sqlite":
+        enqueue_after_a_read_while_another_process_writes()
     assert rows() == rows("archive") == []
 
     with suppress(ZeroDivisionError), transaction.atomic():
