@@ -35,15 +35,17 @@ async def append_enqueues(log, topic, *days_ago):
     await (await log.producer()).append(records, timeout=SECONDS)
 
 
-async def test_the_topics_of_earlier_releases_are_kept_longer(log, topics):
+async def test_the_topics_of_earlier_releases_are_kept_longer(log, topics, caplog):
     specs = topics.specs(1, 1)
     await log.create_topics([replace(spec, is_input=False) for spec in specs])
     names = [spec.name for spec in specs]
     (finding,) = judge_topics(specs, await log.describe_topics(names), None)
     assert finding.message.count("retention.ms is 604800000, not 7689600000") == 2
 
-    assert await log.create_topics(specs) == []
+    for _ in range(2):
+        assert await log.create_topics(specs) == []
     assert await days_kept(log, topics) == [89, 89]
+    assert caplog.text.count("Raised the retention") == 2
     (finding,) = judge_topics(specs, await log.describe_topics(names), None)
     assert finding.health is Health.OK
 
@@ -88,6 +90,22 @@ async def test_an_engine_returns_after_a_month_and_deletes_what_it_has_decided(c
         await house.until_step("enqueued q/0")
     assert sorted(await house.steps()) == [f"enqueued q/{days}" for days in (0, 30, 6, 8, 9)]
     assert "lost" not in caplog.text
+
+
+async def test_an_engine_reports_an_unexpected_error_and_trims_again(cluster, monkeypatch, caplog):
+    house = await House.build(cluster)
+    house.clock = lambda: round(time.time() * 1e6)
+    await append_enqueues(house.log, house.topics.commands, 8)
+
+    async def fail_once(*_):
+        patch.undo()
+        raise KeyError("unexpected")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(house.log), "trim", fail_once)
+        async with house.running():
+            await until(lambda: house.log.start_offset(TopicPartition(house.topics.commands, 0)))
+    assert "KeyError: 'unexpected'" in caplog.text
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
 """Corrects the settings of existing topics with which an installation would lose or stop jobs.
 
-It changes only defaults, never a value that an operator has chosen. If the cluster refuses, jobs can still
-run, so that is a warning, which `tidelog doctor` repeats.
+It changes only a value that equals the default, and takes any other for an operator's choice. If the cluster
+refuses, jobs can still run, so that is a warning, which `tidelog doctor` repeats.
 """
 
 from collections.abc import Sequence
@@ -35,6 +35,12 @@ async def _keep_longer(admin: KafkaAdmin, topic: str) -> None:
         await admin.configure(topic, RETENTION, choices)
     except LogError as error:
         logger.warning("Jobs are lost if no engine runs for a week. %s", error)
+    else:  # an operator may have chosen the week, or a tool may set it again
+        logger.warning(
+            "Raised the retention of %s, so that jobs can wait more than a week for an engine. Engines delete"
+            " what they have decided after a week (docs/protocol/log.md#when-records-expire).",
+            topic,
+        )
 
 
 async def _flush_kafka_topics(admin: KafkaAdmin, ours: TopicDescription) -> None:

@@ -245,6 +245,8 @@ class Engine:
                     await processor.trim_inputs()
             except LogError as error:
                 logger.log(waits.log_level, "Decided commands stay in the log for now: %s", error)
+            except Exception:  # nothing awaits this task, so it would end unnoticed
+                logger.exception("Deleting decided commands failed. The engine will try again.")
 
     async def _join(self) -> Member:
         group = self.topics.engine_group, self.topics.commands
