@@ -134,12 +134,19 @@ class Limits:
             self._end_in_order((job.queue, job.order_key), event)
 
     def _is_guest(self, job: Enqueued) -> bool:
-        """Whether a child is the only one in the slot of its caller."""
+        """Whether a job is the only child in the slot of its caller, or has called a running job."""
         key = job.queue, job.concurrency_key
         running = [self._jobs[job_id] for job_id in self._running - {job.job_id}]
         same_key = [other for other in running if (other.queue, other.concurrency_key) == key]
         hosts = {other.job_id for other in same_key} - {one.caller.job_id for one in same_key if one.caller}
-        return job.caller is not None and job.caller.job_id in hosts
+        is_caller = any(job.job_id in self._callers(other) for other in same_key)
+        return is_caller or (job.caller is not None and job.caller.job_id in hosts)
+
+    def _callers(self, job: Enqueued) -> list[str]:
+        caller = job.caller and self._jobs.get(job.caller.job_id)
+        if not caller or caller.sequence != job.caller.sequence:
+            return []
+        return [caller.job_id, *self._callers(caller)]
 
     def _check_key(self, job: Enqueued, event: Leased) -> Iterator[str]:
         key = job.queue, job.concurrency_key

@@ -149,10 +149,17 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
 
 
 def time_out_signals(decision: Decision, job: Job) -> None:
-    """Record the timeouts and sleeps that are due. A job that waits for one becomes due by itself."""
-    for wait in () if job.journal is None else job.journal.open_waits():
+    """Record the timeouts and sleeps that are due. A job that waits for one becomes due by itself.
+
+    The timeout of a call cancels its child at once, since the caller may have to wait long for a lease.
+    """
+    if (journal := job.journal) is None:
+        return
+    for wait in journal.open_waits():
         if wait.until <= decision.now:
             decision.emit(StepRecorded(**step_fields(decision, job, wait.name, *wait.ending())))
+            if (call := journal.call_limited_by(wait)) is not None and (child := journal.child_of(call)):
+                decision.cancel_children(job, {call: child})
 
 
 def begin_wait(

@@ -410,6 +410,13 @@ class Journal(Message, omit_defaults=True):
         call = name.partition(":")[2]
         return call if call in self.calls and name == TryName.ENDED.of(call, self.calls[call]) else None
 
+    def call_limited_by(self, wait: NamedWait) -> str | None:
+        """The open call whose timeout a wait is, or None."""
+        call = wait.name.partition(":")[2]
+        if wait.kind is not WaitKind.SLEEP or call not in self.calls:
+            return None
+        return call if wait.name == TryName.RETRY.of(call, self.calls[call]) else None
+
     def _room_of(self, call: str) -> int:
         return _size_of(TryName.ENDED.of(call, self.calls[call]), SHORTEST_FAILURE, self.child_of(call))
 
