@@ -119,6 +119,10 @@ class ArchivedPartition:
     def restart(self, events: Iterable[Transition] = (), now: Instant = LAST_INSTANT) -> None:
         """Replace the state by what the store has, and the events that it lacks."""
         self.commit(now)
+        self.reopen(events)
+
+    def reopen(self, events: Iterable[Transition] = ()) -> None:
+        """As `restart`, without a commit."""
         self._loop.run_until_complete(self.store.close())
         self.store = Store(self.folder)
         entries, retention = self.store.entries(), self.state.retention

@@ -45,6 +45,7 @@ class Limits:
         self._lines: dict[Key, list[JobId]] = {}
         self._running: set[JobId] = set()
         self._undoing: set[JobId] = set()
+        self._requeued_late: dict[str, int] = {}
         self._leased: Counter[Key] = Counter()
         self._key_limits: dict[QueueName, int | None] = {}
         self._rates: dict[QueueName, KeyRateLimitSet] = {}
@@ -60,7 +61,10 @@ class Limits:
                 if event.order_key is not None and not event.state.is_terminal:
                     self._lines.setdefault((event.queue, event.order_key), []).append(event.job_id)
             case Requeued() | Revived() if event.job_id in self._jobs:
-                self._restart(self._jobs[event.job_id], getattr(event, "deadline", None))
+                job, deadline = self._jobs[event.job_id], getattr(event, "deadline", None)
+                if job.deadline is not None and job.deadline <= event.at:
+                    self._requeued_late[event.job_id] = event.at
+                self._restart(job, deadline)
             case JobEvent() if event.job_id in self._jobs:
                 yield from self._check_job(self._jobs[event.job_id], event)
             case Purged():
@@ -108,7 +112,8 @@ class Limits:
 
     def _check_job(self, job: Enqueued, event: JobEvent) -> Iterator[str]:
         job_id, key = job.job_id, (job.queue, job.concurrency_key)
-        if job_id not in self._undoing:
+        is_overdue_dead_letter = begins_undos(event) and self._requeued_late.pop(job_id, None) == event.at
+        if job_id not in self._undoing and not is_overdue_dead_letter:
             yield from _check_deadline(job, event)
         if begins_undos(event):
             self._undoing.add(job_id)

@@ -17,7 +17,14 @@ from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.messages import LinkParent, StartChild
 from tidelog.core.state.archive import Archive
 from tidelog.core.state.cold import ColdJob
-from tidelog.core.state.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
+from tidelog.core.state.entities import (
+    REMOTE_DEPENDENTS,
+    UNDOES_AT_DEADLINE,
+    Job,
+    PendingEnqueue,
+    RemoteDependent,
+    Table,
+)
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog_events.cron import BUNDLED, ZoneDatabase
@@ -143,11 +150,12 @@ class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
     order_position: Sequence | None = None
     member_of: JobId | None = None
     last_end: Sequence = NO_SEQUENCE
+    undoes_at_deadline: bool = msgspec.field(default=False, name=UNDOES_AT_DEADLINE)
 
     @property
     def stays_in_memory(self) -> bool:
         """Whether a takeover must load the job although it has ended. Its retention time does not apply."""
-        return self.purge_requested or self.order_position is not None
+        return self.purge_requested or self.order_position is not None or self.undoes_at_deadline
 
 
 class Change(NamedTuple):

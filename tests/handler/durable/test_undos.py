@@ -289,6 +289,19 @@ async def test_a_deadline_starts_the_undos_and_then_no_longer_applies(a, seconds
     await a.expect(await a.start(expires_in=seconds), effects=effects, cause="deadline-passed")
 
 
+async def test_a_deadline_starts_the_undos_of_a_dead_letter(a):
+    async def body(ctx):
+        await a.book(ctx)
+        raise GiveUp("the bank does not answer")
+
+    a.body = body
+    job_id = await a.start(expires_in=3_600)
+    await a.h.advance(3_000)
+    assert a.h.job(job_id).state == "DeadLettered"
+    await a.h.advance(600)
+    await a.expect(job_id, cause="deadline-passed")
+
+
 async def test_a_deadline_that_passes_meanwhile_does_not_end_the_undos(a):
     job_id = await a.start(expires_in=11)
     await a.h.cancel(job_id)

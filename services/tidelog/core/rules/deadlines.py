@@ -1,11 +1,10 @@
 """Deadlines: no attempt of a job starts at or after its deadline (docs/how-to/order-and-deadlines.md).
 
-Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires a limited number of timers
-at once, so claims also skip overdue jobs.
+Each Scheduled or AwaitingParent job with a deadline has a timer (`overdue_jobs.py`). An engine fires a
+limited number of timers at once, so claims also skip overdue jobs.
 """
 
 from tidelog.core.decision import Decision
-from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import DEADLINE_PASSED, UNFINISHED_AT_DEADLINE
@@ -36,11 +35,3 @@ def skip_late_job(decision: Decision, job: Job) -> None:
     """
     if job.stops_order and not job.is_half_done:
         decision.emit(JobSkipped(**decision.fact_fields(job), automatic=True))
-
-
-def drop_overdue_jobs(decision: Decision, limit: int) -> None:
-    """End the jobs whose deadline has passed, each with its cascade."""
-    for _, job_id in decision.one_part(decision.state.deadline_timers.each_due(decision.now, limit)):
-        job = decision.take(job_id)
-        drop_if_overdue(decision, job)
-        resolve_dependents(decision, job)

@@ -136,7 +136,7 @@ class PartitionState:
         """For each claim that has more leased jobs than slots, the end of the time to start them."""
         self.signal_timers: Timers[tuple[Sequence, JobId]] = Timers()
         self.deadline_timers: Timers[tuple[Sequence, JobId]] = Timers()
-        """The deadlines of the jobs that wait."""
+        """The deadlines of the jobs that wait, and of the dead letters that then start their undos."""
         self.order_lines = OrderLines()
         self.pause_timers: Timers[QueueName] = Timers()
         self.silences: dict[QueueName, Silences] = {}

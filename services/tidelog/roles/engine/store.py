@@ -8,7 +8,7 @@ Keys, where D is the digest of a job id:
 
 | key | value |
 |---|---|
-| `l` D | the entry of a job that has not ended, stops its order key, or whose purge was requested |
+| `l` D | the entry of a job that has not ended, or that `JobIndex.stays_in_memory` |
 | `j` D | the entry of an ended job. After its purge: `#`, and `at` and `first` of its `PurgedJobs` |
 | `e` state, time, D | the id of a job that ended in this state at this time |
 | `m` D of the batch, D | the id of an ended member that did not succeed at once |
@@ -41,7 +41,14 @@ from tidelog.core.changelog import (
 )
 from tidelog.core.state.archive import EndScan
 from tidelog.core.state.cold import ColdJob
-from tidelog.core.state.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
+from tidelog.core.state.entities import (
+    DIGEST_BYTES,
+    PURGED_JOBS,
+    UNDOES_AT_DEADLINE,
+    Job,
+    PurgedJobs,
+    id_digest,
+)
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.roles.engine import disk
@@ -112,6 +119,7 @@ class StoreCheckpoint(msgspec.Struct):
         offset: entries after it may be missing.
         saved_at: when `offset` was the end of the log, in seconds since 1970. The save may be much later.
         kept_at: when the log last agreed to keep the tombstones that the store lacks, as if they were new.
+        knows_deadlines: false if an engine of 0.12.0 or earlier has written it. See `_index_undo_deadlines`.
     """
 
     format: int
@@ -119,6 +127,7 @@ class StoreCheckpoint(msgspec.Struct):
     offset: int
     saved_at: float
     kept_at: float = 0.0
+    knows_deadlines: bool = False
 
 
 class Store:
@@ -154,9 +163,20 @@ class Store:
             raw = self._get(_CHECKPOINT_KEY)
             if raw is not None:
                 self.checkpoint = msgspec.json.decode(raw, type=StoreCheckpoint)
+                if not self.checkpoint.knows_deadlines:
+                    self._index_undo_deadlines()
         except Exception:
             self._db.close()  # releases the lock
             raise
+
+    def _index_undo_deadlines(self) -> None:
+        """Let a takeover load the dead letters with timers, which 0.12.0 has copied like any ended job."""
+        for state in REQUEUEABLE_STATES:
+            for key, job_id in self._scan(b"e" + _STATE_NUMBERS[state]):
+                entry = self._get(b"j" + key[-DIGEST_BYTES:]) or b""
+                if UNDOES_AT_DEADLINE.encode() in entry and decode_index(entry).undoes_at_deadline:
+                    self.write({job_id.decode(): entry})
+                    self._db.delete(key)
 
     @classmethod
     def open(cls, folder: Path | None) -> Store:
@@ -549,7 +569,8 @@ async def checkpoint_at_end(log: Log, source: TopicPartition) -> StoreCheckpoint
     """The checkpoint of a store that has the entries of all transactions so far. Raises `LogError`."""
     now = time.time()  # before the request: the process may be suspended during it
     end = await log.end_offset(source, Isolation.UNCOMMITTED)
-    return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", end, now)
+    address = f"{log.address} {source.topic} {source.partition}"
+    return StoreCheckpoint(_FORMAT, address, end, now, knows_deadlines=True)
 
 
 def delete_unused(folder: Path, prefix: str, seconds: float, spared: Collection[int]) -> None:
