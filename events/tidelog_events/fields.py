@@ -306,9 +306,8 @@ ControlKeyField = Annotated[
 ]
 TruncatedText = Annotated[str, text().then(bounds.cut_text)]
 JsonField = Annotated[JsonBytes, JSON]
-TimeField = Annotated[
-    Instant, Field(_read_time, {"type": "string", "format": "date-time", "pattern": f"^{TIME_PATTERN}$"})
-]
+TIME = Field(_read_time, {"type": "string", "format": "date-time", "pattern": f"^{TIME_PATTERN}$"})
+TimeField = Annotated[Instant, TIME]
 TagsField = Annotated[
     Tags,
     list_of(_TAG)

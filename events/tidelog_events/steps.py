@@ -19,11 +19,13 @@ from tidelog_events.bounds import (
 from tidelog_events.calls import Child
 from tidelog_events.fields import (
     JSON,
+    TIME,
     InvalidValue,
     TimeField,
     choice,
     json_within,
     list_of,
+    map_of,
     object_of,
     printable_text,
 )
@@ -45,6 +47,7 @@ CursorField: TypeAlias = Annotated[
 
 MAX_WAIT_NAMES_BYTES: Final = 32 * 1024
 """The total size of the names in `WaitSpec.others`. Both the job's entry and its event contain them."""
+_MAX_WAIT_KEY_BYTES: Final = 16
 
 _FEWER_RECORDS: Final = (
     "Call jobs that each do a part of the work, use a batch for many calls, record one undo for many items, "
@@ -332,6 +335,13 @@ def _of_workers(mark: StepMark) -> StepMark:
     return mark
 
 
+def _few_and_short(ends: dict[str, Instant]) -> dict[str, Instant]:
+    if len(ends) > MAX_STEPS or any(len(key.encode()) > _MAX_WAIT_KEY_BYTES for key in ends):
+        raise InvalidValue(f"may have at most {MAX_STEPS} keys of at most {_MAX_WAIT_KEY_BYTES} bytes")
+    return ends
+
+
+WaitEndsField: TypeAlias = Annotated[dict[str, Instant], map_of(TIME).then(_few_and_short)]
 MarksField: TypeAlias = Annotated[
     tuple[StepMark, ...], list_of(choice(StepMark).then(_of_workers), max_items=len(StepMark))
 ]

@@ -236,3 +236,13 @@ def test_a_line_keeps_its_order_after_a_takeover() -> None:
     run(stored, 1, claim("q", "w"), report("w", success("q/a")))
     states = [stored.state.jobs[JobId(f"q/{key}")].state for key in "abc"]
     assert states == [JobState.SUCCEEDED, JobState.SCHEDULED, JobState.AWAITING_PARENT]
+
+
+def test_the_ends_of_waits_survive_a_takeover_although_they_have_no_event() -> None:
+    stored, now = StoredPartition(), Instant(0)
+    poll = {"type": "poll_steps", "job_id": "q/a", "worker_id": "w", "attempt": 1}
+    for command in (enqueue("q/a"), claim("q", "w"), poll | {"wait_ends": {"k": "1970-01-01T00:00:07Z"}}):
+        stored.events += events_of(decide(stored.state, parse_command(command), now, ()))
+        stored.commit(now=now)
+    stored.restart()
+    assert stored.state.jobs["q/a"].wait_ends == {"k": 7 * SECOND}

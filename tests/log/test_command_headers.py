@@ -18,6 +18,7 @@ UNSTARTED = lease("q/c", outcome="Returned", unstarted=True)
     [
         ({"type": "record_step", **FENCE, "name": "b", "value": 1}, {"follows": "a"}),
         ({"type": "poll_steps", **FENCE}, {"follows": "a"}),
+        ({"type": "poll_steps", **FENCE}, {"wait_ends": {"k": "2026-01-01T00:00:00Z"}}),
         (claim("q", "w"), {"prefetch": 5, "start_within": 0.5}),
         (
             report("w", success("q/a"), success("q/b"), lease("q/c", outcome="Returned")),
@@ -28,7 +29,7 @@ UNSTARTED = lease("q/c", outcome="Returned", unstarted=True)
             {"outcomes": [lease("q/c", outcome="Returned", pause_key=True)]},
         ),
     ],
-    ids=["record_step", "poll_steps", "claim", "report", "pause_key"],
+    ids=["record_step", "poll_steps", "wait_ends", "claim", "report", "pause_key"],
 )
 def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
     command = parse_command(read_object(orjson.dumps(old | new)))

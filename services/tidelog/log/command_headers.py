@@ -1,7 +1,7 @@
 """The headers of a record of `commands` that engines heed (docs/protocol/commands.md#headers).
 
 An engine refuses a field that it does not know, but ignores such a header. So the fields that workers
-send, and that engines of 0.11.0 lack, travel in a header. That needs no negotiation, and holds even if such
+send, and that earlier engines lack, travel in a header. That needs no negotiation, and holds even if such
 an engine takes over while the command is in the log.
 """
 
@@ -12,8 +12,17 @@ from msgspec.structs import fields, replace
 
 from tidelog.log.port import NewRecord
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import Claim, Command, Outcome, OutcomeRow, Report, ReturnedOutcome, StepCommand
-from tidelog_events.jsontext import Json
+from tidelog_events.commands import (
+    Claim,
+    Command,
+    Outcome,
+    OutcomeRow,
+    PollSteps,
+    Report,
+    ReturnedOutcome,
+    StepCommand,
+)
+from tidelog_events.jsontext import Json, dumps
 from tidelog_events.parsing import read_object
 from tidelog_events.wire import encode
 
@@ -48,7 +57,19 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
     elif type(command) is Report and any(rows := list(map(_new_fields_of, command.outcomes))):
         new = {"outcomes": rows}
         command = replace(command, outcomes=list(map(_without_new_fields, command.outcomes)))
+    if type(command) is PollSteps and command.wait_ends is not None:
+        new["wait_ends"] = command.wait_ends
+        command = replace(command, wait_ends=None)
     return encode_command(command), ((_NEW_FIELDS, encode(new)),) if new else ()
+
+
+def whole_command(record: NewRecord) -> bytes:
+    """The value of a `command_record`, with the fields that it has in a header."""
+    if all(name != _NEW_FIELDS for name, _ in record.headers):
+        return record.value or b""
+    given = read_object(record.value)
+    add_new_fields(given, record.headers)
+    return dumps(given)
 
 
 def _new_fields_of(row: Outcome) -> dict[str, object]:

@@ -54,13 +54,14 @@ async def test_a_snooze_does_not_start_the_timeout_of_a_call_that_has_not_begun(
     assert (await shop.run(handler)).output_value == ["child", None]
 
 
-async def test_a_step_without_a_rival_from_outside_sends_no_polls(shop):
+async def test_a_step_without_a_rival_from_outside_does_not_keep_polling(shop):
     async def handler(ctx: StrictContext):
         await ctx.race("race", a=ctx.step("a", shop.do, "a", 60), b=ctx.step("b", shop.do, "b", 70))
         await ctx.gather(ctx.step("c", shop.do, "c", 60), ctx.sleep("pause", 100))
 
     assert (await shop.run(handler)).state == "Succeeded"
-    assert not any(b"poll_steps" in command for command in shop.h.script())
+    [poll] = [command for command in shop.h.script() if b"poll_steps" in command]
+    assert b"wait_ends" in poll, "the end of the sleep is stored once"
 
 
 def order(shop, rival, *, is_buggy=False):

@@ -42,6 +42,10 @@ StepRefusal: TypeAlias = tuple[Result, str]
 def poll_steps(decision: Decision, command: PollSteps) -> None:
     """Tell a worker what its job has recorded from outside, since the worker's last record."""
     if (job := _held_job(decision, command)) is not None:
+        if command.wait_ends is not None:
+            job.wait_ends = command.wait_ends or None
+            decision.state.jobs.changed[job.job_id] = None
+            decision.size += job.size
         reply_with_news(decision, command, job, Result.OK, None)
 
 

@@ -16,6 +16,7 @@ from tidelog.handler.durable.room import Room
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog.handler.durable.versions import REMEDY, Past
+from tidelog.handler.durable.wait_ends import WaitEnds
 from tidelog.handler.durable.waves import Waves
 from tidelog.handler.failure import CancelJob, verdict_on
 from tidelog.handler.waits import Snooze, Waiting
@@ -71,6 +72,7 @@ class StrictAttempt:
         )
         self.room = Room(grant, self.records, self.used)
         self.cursors = Cursors(grant, host, self.records)
+        self.wait_ends = WaitEnds(grant)
         self.notes = Notes(host.now)
         self.waves = Waves(host, self.records, self.room, self.notes)
         host.send_notes(self.notes.for_heartbeat)

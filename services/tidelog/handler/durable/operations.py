@@ -4,7 +4,10 @@ from abc import abstractmethod
 from contextvars import copy_context
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from tidelog.handler.durable.attempt import StrictAttempt
+from tidelog.handler.durable.wait_ends import WaitEnd
 from tidelog.values.typed.hints import value_type
 from tidelog_events.instants import Instant
 from tidelog_events.step_notes import OperationKind
@@ -23,9 +26,11 @@ class StrictOperation:
         is_abandoned: set when nobody wants its result any more.
         cause: its mark, if the handler has asked for it while it was handling an exception.
         is_alone: whether the handler has asked for it outside of any fork.
+        wait_end: the end of its sleep or timeout, unless the engine has a timer for that.
     """
 
     kind: OperationKind
+    wait_end: WaitEnd | None = None
 
     def __init__(self, attempt: StrictAttempt, name: str, method: str) -> None:
         attempt.meet(name, method)
@@ -100,6 +105,8 @@ class WaitOperation(StrictOperation):
     def __init__(self, attempt: StrictAttempt, wait: NamedWait, hint: Any) -> None:
         is_sleep = wait.kind is WaitKind.SLEEP
         super().__init__(attempt, wait.name, "ctx.sleep" if is_sleep else "ctx.wait_for")
+        if self.position is None and (end := attempt.wait_ends.of(wait.name, wait)) is not None:
+            self.wait_end, wait = end, replace(wait, until=end.until)
         self._wait, self._kind = wait, StepKind.SLEEP if is_sleep else StepKind.SIGNAL
         self.kind = OperationKind.SLEEP if is_sleep else OperationKind.SIGNAL
         self._type = self.records.type_of(wait.name, value_type, hint)
@@ -111,6 +118,12 @@ class WaitOperation(StrictOperation):
     @property
     def waits(self) -> list[NamedWait]:
         return [self._wait]
+
+    @property
+    def has_ended_before_attempt(self) -> bool:
+        """Whether an earlier attempt has begun it beside a step, and its time is over."""
+        end = self.wait_end
+        return end is not None and end.is_granted and end.until <= self.attempt.host.began
 
     async def advance(self) -> None:
         kind, value = self._wait.ending()

@@ -20,6 +20,7 @@ from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
+from operator import attrgetter
 from types import coroutine
 from typing import Final, NoReturn
 
@@ -31,6 +32,7 @@ from tidelog.handler.durable.operations import StrictOperation, WaitOperation
 from tidelog.handler.durable.tries import StepOperation, waiting_for
 from tidelog.handler.failure import CancelJob
 from tidelog.handler.waits import Snooze, Waiting
+from tidelog_events.bounds import MAX_STEPS
 from tidelog_events.instants import SECOND
 from tidelog_events.steps import NamedWait, WaitKind, snooze_name
 
@@ -70,6 +72,7 @@ class BranchScheduler:
         self._order = count()
         self._working: dict[StrictOperation, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
+        self._has_unstored_ends = False
 
     async def wait_for(self, awaited: StrictOperation | Fork) -> None:
         """Return when it is the current branch's turn to take the result."""
@@ -141,6 +144,8 @@ class BranchScheduler:
         elif isinstance(awaited, StrictOperation):
             branch.awaited = awaited
             self._open[awaited.name] = awaited, branch
+            if awaited.wait_end is not None and not awaited.wait_end.is_granted and awaited.position is None:
+                self._has_unstored_ends = True
             self._review(awaited.name)
         else:
             where = "before any step" if branch.last is None else f"after the step {branch.last!r}"
@@ -249,16 +254,39 @@ class BranchScheduler:
             attempt.end_with(Snooze(0))
         if attempt.wants_replay and not self._working and not self._timeouts():  # it must not change a race
             attempt.end_with(Snooze(0))
+        if attempt.grant.wait_ends and (overdue := self._overdue_wait()) is not None:
+            overdue.check_begin()
+            await overdue.advance()
+            return
         self._begin_due()
         if not self._working:
             if (suspension := await self._suspension()) is not None:
                 attempt.end_with(suspension)
+        elif self._has_unstored_ends and any(isinstance(each, StepOperation) for each in self._working):
+            await self._store_wait_ends()
         elif timers := self._by_due_time:
             with suppress(TimeoutError):
                 async with asyncio.timeout((timers[0][0] - attempt.host.now()) / SECOND):
                     await self._wait_for_change()
         else:
             await self._wait_for_change()
+
+    def _overdue_wait(self) -> WaitOperation | None:
+        """The first wait that has ended between two attempts. No step may begin before it has won."""
+        waits = (
+            each
+            for each, branch in self._open.values()
+            if isinstance(each, WaitOperation) and each not in self._working and not branch.lost_races
+        )
+        overdue = (each for each in waits if each.has_ended_before_attempt)
+        return min(overdue, key=attrgetter("due"), default=None)
+
+    async def _store_wait_ends(self) -> None:
+        self._has_unstored_ends = False
+        ends = (each.wait_end for each, _ in self._open.values() if each.position is None)
+        first = sorted(filter(None, ends), key=attrgetter("until"))[:MAX_STEPS]
+        if not all(end.is_granted for end in first):
+            await self._attempt.waves.store_wait_ends({end.key: end.until for end in first})
 
     async def _wait_for_change(self) -> None:
         # A harness would take polls in the handler's own task for progress, and wait for a stuck step anew.
@@ -352,7 +380,7 @@ class BranchScheduler:
         return False
 
     def _timeouts(self) -> list[NamedWait]:
-        """Return the open sleeps and timeouts. Unless the engine stores them, a replay restarts them."""
+        """Return the open sleeps and timeouts. A suspension must name them, or they start over."""
         operations = (each for each, _ in self._open.values() if not isinstance(each, StepOperation))
         waits = (wait for each in operations for wait in each.waits)
         return [w for w in waits if w.kind is not WaitKind.CALL and w.name not in self._attempt.records.steps]

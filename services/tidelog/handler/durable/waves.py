@@ -23,6 +23,7 @@ from tidelog.handler.durable.room import Room
 from tidelog.handler.durable.step_port import StepHost, UnsentStep
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog_events.bounds import MAX_STEP_BYTES
+from tidelog_events.instants import Instant
 from tidelog_events.replies import StepReply
 
 _MAX_RECORDS: Final = 100
@@ -103,6 +104,11 @@ class Waves:
         """As `StepRecords.poll`. No record joins meanwhile, so a poll never comes within a wave."""
         async with self._joining, self._turn:
             return await self._records.poll(drops)
+
+    async def store_wait_ends(self, ends: dict[str, Instant]) -> None:
+        """As `poll`, and let later attempts know when these waits end."""
+        async with self._joining, self._turn:
+            await self._records.add_missed(await self._host.store_wait_ends(ends))
 
     async def _send(self) -> None:
         if self._host.may_linger and len(self._room.claims) > len(self._ready):
