@@ -41,6 +41,8 @@ _KEY = re.compile(rf"{_KEY_CHARS}{{1,{MAX_KEY_CHARS}}}", re.ASCII)
 # A UUIDv7 has 48 bits of time, version 7, 12 bits, variant 10 and 62 bits (RFC 9562, section 5.7).
 _TIME_MASK = (1 << 48) - 1
 _UUID_DIGITS = 32
+_TIMELESS = "00"
+"""No time after 2004 begins with these digits."""
 _VARIANT_10 = {digit: "89ab"[int(digit, 16) & 3] for digit in "0123456789abcdef"}
 """Each hex digit with its upper two bits replaced by the variant."""
 
@@ -92,12 +94,27 @@ def random_key(now: Instant, entropy: bytes) -> str:
     return _generated_key(now, entropy.hex())
 
 
+def follow_up_key(*origin: object) -> str:
+    """Derive the key of a follow-up from what tells it from all others.
+
+    It has the form of a generated key, so that engines do not remember it after its purge. It has no time,
+    which would differ after a restore. Those digits extend the hash instead.
+    """
+    digest = blake2b(":".join(map(str, origin)).encode(), digest_size=12).hexdigest()
+    return _with_check(_TIMELESS + digest[14:], _VARIANT_10[digest[0]] + digest[1:14])
+
+
+def has_time(key: str) -> bool:
+    """Whether a key begins with the time of its generation."""
+    return is_generated(key) and not key.startswith(_TIMELESS)
+
+
 OF_SOURCE: Final = re.compile(r":\d+:\d+:[0-9a-f]{16}$")
 """Finds the partition, the offset and the digest with which the id of a source's job ends."""
 
 
 def is_generated(key: str) -> bool:
-    """Whether a key comes from `derived_key` or `random_key`.
+    """Whether a key comes from `derived_key`, `random_key` or `follow_up_key`.
 
     About one in a million other UUIDs is a false positive.
     """

@@ -60,6 +60,7 @@ def test_a_grant_has_everything_that_a_handler_needs() -> None:
             "lease_expiry": time_of(10),
             "cancel_requested": False,
             "due_time": time_of(0),
+            "enqueue_sequence": 0,
             **fields,
             "signal": None,
             "batch": None,

@@ -108,8 +108,8 @@ async def test_jobs_that_tidelog_creates_again_are_left_out(history: History, po
         await projection.apply(batch_of(story.events))
         await rebuild(await log_of(Story()), TOPICS, projection)
         assert await enqueue_again(projection) == {
-            unkeyed: "it is a follow-up, which comes back with a new id if the job before it runs again. If"
-            f" that job does not, for example because it had ended and is lost too, {ONLY_ALL}",
+            unkeyed: "it is a follow-up, which may come back with a new id if the job before it runs again."
+            f" If that job does not, for example because it had ended and is lost too, {ONLY_ALL}",
             keyed: None,
             plain.job_id: None,
             of_source: "it is the job of a record. If its source does not read that record again,"

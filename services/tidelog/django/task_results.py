@@ -16,7 +16,7 @@ from tidelog.handler.attempt_log import split_detail
 from tidelog.handler.failure import in_pythons_order
 from tidelog.values.rows import guards_of, unguarded, with_guards
 from tidelog_events.causes import exception_class
-from tidelog_events.identity import is_generated
+from tidelog_events.identity import has_time, is_generated
 from tidelog_events.instants import Instant, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
@@ -109,7 +109,7 @@ def new_result(task: Any, job_id: str, payload: Mapping[str, Any]) -> Any:
         task=task,
         id="-".join(parts) if is_generated(key) else job_id,
         status=TaskResultStatus.READY,
-        enqueued_at=django_time(parts.enqueued_at) if is_generated(key) else None,
+        enqueued_at=django_time(parts.enqueued_at) if has_time(key) else None,
         started_at=None,
         last_attempted_at=None,
         finished_at=None,

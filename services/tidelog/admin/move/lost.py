@@ -96,8 +96,8 @@ def _doubt(saved: lost_jobs.LostJob) -> str | None:
         return f"it is the job of a record. If its source does not read that record again, {_ONLY_ALL}"
     if saved.is_follow_up and is_generated(saved.job.job_id.partition("/")[2]):
         return (
-            "it is a follow-up, which comes back with a new id if the job before it runs again. If that job"
-            f" does not, for example because it had ended and is lost too, {_ONLY_ALL}"
+            "it is a follow-up, which may come back with a new id if the job before it runs again. If that"
+            f" job does not, for example because it had ended and is lost too, {_ONLY_ALL}"
         )
     if saved.may_have_ended:
         return f"it may have ended while the tables were behind the log. If it has not, {_ONLY_ALL}"
