@@ -109,7 +109,7 @@ def test_the_position_restores_time_sequence_and_offsets() -> None:
     assert (stored.state.now, stored.state.sequence) == (7 * SECOND, 1)
 
 
-def test_unknown_fields_of_a_later_release_are_ignored() -> None:
+def test_droppable_fields_of_a_later_release_are_ignored() -> None:
     here, elsewhere = (
         next(name for name in "abcdefgh" if partition_of(QueueName(name), 2) == partition)
         for partition in (0, 1)
@@ -138,7 +138,7 @@ def test_unknown_fields_of_a_later_release_are_ignored() -> None:
     def extended(value: WireObject) -> WireObject:
         parts = {name: extended(value[name]) for name in ("command", "retry", "message") if value.get(name)}
         held = {"held": [extended(one) for one in value["held"]]} if "held" in value else {}
-        return {**value, **parts, **held, "weather": "fair"}
+        return {**value, **parts, **held, "_weather": "fair"}
 
     stored.restart()
     tables = stored.state.tables
@@ -190,7 +190,7 @@ def test_the_entry_of_a_job_has_only_the_fields_that_differ_from_their_default()
     ("key", "value", "message"),
     [
         ("q/a", b"{", "q/a .*not JSON"),
-        ("q/a", b'{"version": 3}', "Invalid value 3.*version 2"),
+        ("q/a", b'{"version": 3}', "the job q/a .*Invalid value 3"),
         ("q", b'{"version": 1}', "missing"),
         ("@position", b'{"version": 1, "sequence": 1, "now": 5, "commands": 0, "links": 0}', "the position"),
     ],

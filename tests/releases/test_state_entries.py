@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from tests.releases.stored import RELEASES
 
-from tidelog.core.changelog import POSITION_KEY, _Position, is_job_key
+from tidelog.core.changelog import POSITION_KEY, _decode, _Position, is_job_key
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.wire import decode, encode
 
@@ -44,7 +44,8 @@ def entries(release):
 def test_the_entries_of_a_release_are_read_whole(release):
     found = []
     for entry in entries(release):
-        read = decode(class_of(entry["key"]), json.dumps(entry["value"]).encode())
+        raw = json.dumps(entry["value"], separators=(",", ":")).encode()
+        read = _decode(class_of(entry["key"]), entry["key"], raw)
         found += differences(read, entry["value"], entry["key"])
     assert not found, "\n".join(found)
     assert len({class_of(entry["key"]) for entry in entries(release)}) >= 6

@@ -2,9 +2,11 @@
 
 The key of an entry is the key of the entity, after the prefix of its table. Jobs and queue settings have no
 prefix: only job ids contain a slash, and no queue name begins with one of the prefixes.
+`entry_versions.py` explains which entries of later releases are refused.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from sys import intern
@@ -13,6 +15,7 @@ from zlib import crc32
 
 import msgspec
 
+from tidelog.core.entry_versions import NewerEntry, encode_entry, understood, unknown_kind, without_version
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.messages import LinkParent, StartChild
 from tidelog.core.state.archive import Archive
@@ -33,9 +36,19 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Se
 from tidelog_events.instants import Instant
 from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import JobEvent
-from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
+from tidelog_events.wire import Message, MessageT, Unreadable, decode
 
 POSITION_KEY: Final = "@position"
+ANY_JOB: Final = "queue/job"
+"""A placeholder key for the entry of a job. `restore` takes the id from the entry."""
+_SUBJECTS: Final = {
+    "%": "the schedule",
+    "=": "the concurrency key",
+    "~": "the rate of the concurrency key",
+    "?": "the pending enqueue of",
+    REMOTE_DEPENDENTS: "the dependency",
+}
+"""What users know an entry as, by the prefix of its key."""
 _REMEMBERED_MARKS: Final = 1_000
 _SKIPPED_NUMBERS: Final = 1_000_000_000
 
@@ -142,7 +155,10 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
 
 
 class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
-    """The fields of a job's entry by which an archive finds the job."""
+    """The fields of a job's entry by which an archive finds the job.
+
+    `uses` names features of a later release. A takeover refuses such a job, unless it was purged meanwhile.
+    """
 
     state: JobState
     terminal_at: Instant | None = None
@@ -151,11 +167,13 @@ class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
     member_of: JobId | None = None
     last_end: Sequence = NO_SEQUENCE
     undoes_at_deadline: bool = msgspec.field(default=False, name=UNDOES_AT_DEADLINE)
+    uses: tuple[str, ...] = ()
 
     @property
     def stays_in_memory(self) -> bool:
         """Whether a takeover must load the job although it has ended. Its retention time does not apply."""
-        return self.purge_requested or self.order_position is not None or self.undoes_at_deadline
+        has_timer = self.purge_requested or self.undoes_at_deadline
+        return has_timer or self.order_position is not None or bool(self.uses)
 
 
 class Change(NamedTuple):
@@ -173,7 +191,7 @@ def take_changes(state: PartitionState) -> list[Change]:
         for key in table.changed:
             entity = table.get(key)
             assert type(entity) is not ColdJob  # noqa: S101  its entry would lose the payload
-            changes.append(Change(f"{table.prefix}{key}", None if entity is None else encode(entity)))
+            changes.append(Change(f"{table.prefix}{key}", None if entity is None else encode_entry(entity)))
         table.changed.clear()
     return changes
 
@@ -194,7 +212,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         last_command=positions.last_command,
         last_link=positions.last_link,
     )
-    return Change(POSITION_KEY, encode(position))
+    return Change(POSITION_KEY, encode_entry(position))
 
 
 def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
@@ -205,7 +223,7 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
     raw = entries.get(POSITION_KEY)
     if raw is None:
         return None
-    position = _decode(_Position, "the position", raw)
+    position = _decode(_Position, POSITION_KEY, raw)
     return InputPositions(position.commands, position.links)
 
 
@@ -226,14 +244,14 @@ class SavedPosition:
 
 def saved_position(raw: bytes) -> SavedPosition:
     """Decode a position entry. Raises `UnreadableState`."""
-    position = _decode(_Position, "the position", raw)
+    position = _decode(_Position, POSITION_KEY, raw)
     progress = position.commands + position.links, position.decided, dirty_range(raw).start
     return SavedPosition(position.sequence, position.now, progress, position.inputs)
 
 
 def origin_in(raw: bytes) -> Origin | None:
     """The origin in a position entry. Raises `UnreadableState`."""
-    return _decode(_Position, "the position", raw).origin
+    return _decode(_Position, POSITION_KEY, raw).origin
 
 
 def dirty_range(raw: bytes) -> range:
@@ -242,7 +260,7 @@ def dirty_range(raw: bytes) -> range:
     Args:
         raw: the position entry.
     """
-    position = _decode(_Position, "the position", raw)
+    position = _decode(_Position, POSITION_KEY, raw)
     first = position.sequence if position.first_dirty is None else position.first_dirty
     return range(first, position.sequence)
 
@@ -258,7 +276,7 @@ def continues(raw: bytes, earlier: bytes, offset: int = 0) -> bool:
     It does not if the log was replaced or restored from a backup in the meantime. If the log has lost only
     transactions without events, the offset alone shows that. It may also be False after several takeovers.
     """
-    position, before = (_decode(_Position, "the position", text) for text in (raw, earlier))
+    position, before = (_decode(_Position, POSITION_KEY, text) for text in (raw, earlier))
     if not (before.terms and position.terms):
         return False
     term, _ = before.terms[-1]
@@ -287,15 +305,15 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
             dependent = _decode(RemoteDependent, key, raw)
             if dependent.until is not None:
                 dependent.until = commands_end
-                changed[key] = encode(dependent)
+                changed[key] = encode_entry(dependent)
     if POSITION_KEY in entries:
-        position = _decode(_Position, "the position", entries[POSITION_KEY])
+        position = _decode(_Position, POSITION_KEY, entries[POSITION_KEY])
     else:
         position = _Position(sequence=Sequence(0), now=Instant(0), commands=0, links=0, next_pending_number=0)
     position.commands, position.links = positions.commands, positions.links
     position.origin, position.last_command, position.last_link = positions.origin, None, None
     position.terms = ()  # stores of the old log must not be used with the new one
-    return {**entries, **changed, POSITION_KEY: encode(position)}
+    return {**entries, **changed, POSITION_KEY: encode_entry(position)}
 
 
 def rewound(entries: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -304,10 +322,10 @@ def rewound(entries: Mapping[str, bytes]) -> dict[str, bytes]:
     Other partitions may remember pending enqueues from the lost transactions, so their numbers are not used
     again.
     """
-    position = _decode(_Position, "the position", entries[POSITION_KEY])
+    position = _decode(_Position, POSITION_KEY, entries[POSITION_KEY])
     position.next_pending_number += _SKIPPED_NUMBERS
     position.decided = 0
-    return {**entries, POSITION_KEY: encode(position)}
+    return {**entries, POSITION_KEY: encode_entry(position)}
 
 
 def awaited_parents(entries: Mapping[str, bytes], partition: int, partitions: int) -> Iterator[LinkParent]:
@@ -363,12 +381,12 @@ def _queue_in(key: str) -> str | None:
 
 def decode_job(raw: bytes) -> Job:
     """Decode the value of a job's entry. Raises `UnreadableState`."""
-    return _decode(Job, "a job", raw)
+    return _decode(Job, ANY_JOB, raw)
 
 
 def decode_index(raw: bytes) -> JobIndex:
     """Decode only the `JobIndex` of a job's entry. Raises `UnreadableState`."""
-    return _decode(JobIndex, "a job", raw)
+    return _decode_unchecked(JobIndex, ANY_JOB, without_version(raw))
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,7 +412,7 @@ def restore(
     An archive must have all these entries of jobs, and the entries of its ended jobs may be missing here.
 
     Raises:
-        UnreadableState: an entry is corrupt, or has a version that this release does not support.
+        UnreadableState: an entry is corrupt, or has something that this release does not know.
     """
     state = PartitionState(partition, partitions, retention, archive=archive)
     state.schedule_index.zones = zones
@@ -406,6 +424,8 @@ def restore(
         if key == POSITION_KEY:
             positions = _restore_position(state, value)
             continue
+        if key[0] not in by_prefix and _queue_in(key) is None:
+            raise _refusal(key, value, unknown_kind(value))
         without_prefix: Table[Any, Any] = state.jobs if is_job_key(key) else state.settings
         table = by_prefix.get(key[0], without_prefix)
         is_archived = table is state.jobs and archive is not None
@@ -420,14 +440,15 @@ def restore(
 
 def _decode_cold(key: str, raw: bytes) -> Job | ColdJob:
     """Decode only the indexed fields of a job, unless it is leased."""
-    job = _decode(ColdJob, key, raw)
+    raw = _understood(Job, key, raw)
+    job = _decode_unchecked(ColdJob, key, raw)
     job.queue = QueueName(intern(job.queue))
     job.wire_name = intern(job.wire_name)
-    return _decode(Job, key, raw) if job.state is LEASED else job
+    return _decode_unchecked(Job, key, raw) if job.state is LEASED else job
 
 
 def _restore_position(state: PartitionState, raw: bytes) -> InputPositions:
-    position = _decode(_Position, "the position", raw)
+    position = _decode(_Position, POSITION_KEY, raw)
     state.sequence = position.sequence
     state.now = position.now
     state.next_pending_number = position.next_pending_number
@@ -436,15 +457,49 @@ def _restore_position(state: PartitionState, raw: bytes) -> InputPositions:
     return position.inputs
 
 
-def _decode(cls: type[MessageT], what: str, raw: bytes) -> MessageT:
+def _decode(cls: type[MessageT], key: str, raw: bytes) -> MessageT:
+    return _decode_unchecked(cls, key, _understood(cls, key, raw))
+
+
+def _understood(cls: type[Message], key: str, raw: bytes) -> bytes:
+    try:
+        return understood(cls, raw)
+    except NewerEntry as error:
+        raise _refusal(key, raw, str(error)) from None
+
+
+def _decode_unchecked(cls: type[MessageT], key: str, raw: bytes) -> MessageT:
     try:
         return decode(cls, raw)
     except Unreadable as error:
-        version = cls.__struct_config__.tag
         raise UnreadableState(
-            f"cannot read {what} in the state topic ({error}). This release reads version {version}. Run the "
-            "release that wrote it, or a later one"
+            f"cannot read {_subject(key, raw)} in the state topic ({error}). Run the release that wrote it, "
+            "or a later one"
         ) from None
+
+
+def _refusal(key: str, raw: bytes, unknown: str) -> UnreadableState:
+    return UnreadableState(
+        f"a later release has stored {_subject(key, raw)} with {unknown}. This release would run without "
+        "that, so it stops. Run the later release again, and remove that there before you go back"
+    )
+
+
+class _AnyJob(Message):
+    job_id: str
+
+
+def _subject(key: str, raw: bytes) -> str:
+    """What an entry is about, for a message."""
+    if key == POSITION_KEY:
+        return "the position"
+    if key[0] in _SUBJECTS:
+        return f"{_SUBJECTS[key[0]]} {key[1:]}"
+    if not is_job_key(key):
+        return f"the entry {key}" if _queue_in(key) is None else f"the queue {key}"
+    with suppress(Unreadable):
+        key = decode(_AnyJob, raw).job_id
+    return "a job" if key == ANY_JOB else f"the job {key}"
 
 
 def _rebuild_indexes(state: PartitionState) -> None:

@@ -65,10 +65,7 @@ class KeyBuckets(Table[str, KeyBucket]):
 
 
 class KeyEntry(Message, tag_field="version", tag=1):
-    """The entry of a key's controls. Its `name` is `<queue>/<key>`.
-
-    The controls are nested, because 0.11.0 reads an entry with an unknown prefix as the settings of a queue.
-    """
+    """The entry of a key's controls. Its `name` is `<queue>/<key>`."""
 
     name: str
     controls: KeyControls

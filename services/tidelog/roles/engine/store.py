@@ -31,6 +31,7 @@ from typing import Any, Final, TypeAlias, cast
 import msgspec
 
 from tidelog.core.changelog import (
+    ANY_JOB,
     POSITION_KEY,
     Change,
     JobIndex,
@@ -96,8 +97,6 @@ _PURGED_PREFIX: Final = PURGED_JOBS.encode()
 _CHECKPOINT_KEY: Final = b"@"
 _LAST_KEY: Final = b"\xff" * 32
 """Appended to a prefix, it sorts after all keys with that prefix."""
-_ANY_JOB: Final = "queue/job"
-"""A placeholder key for the entries of jobs. `restore` takes the id from the entry."""
 _ENDED: Final = b'"terminal_at":'
 """The entry of every ended job contains this. Searching for it is faster than decoding the entry."""
 
@@ -344,7 +343,7 @@ class Store:
         for key, value in self._scan(b"t", b"t" + _PURGED_PREFIX + _LAST_KEY):
             yield key[1:].decode(), value
         for _, value in self._scan(b"l"):
-            yield _ANY_JOB, value
+            yield ANY_JOB, value
 
     # `tidelog.core.state.archive.Archive`. These methods may raise `StoreFailed`
 
