@@ -122,9 +122,14 @@ def is_generated(key: str) -> bool:
 
 
 def key_age(job_id: str, now: float) -> float:
-    """The seconds between the generation of a job's key and a Unix time. Infinite for any other key."""
+    """The seconds between the generation of a job's key and a Unix time. Infinite for any other key.
+
+    The key of a follow-up has no time, so it counts as new.
+    """
     key = job_id.partition("/")[2]
-    return abs(now - int(key[:12], 16) / 1_000) if is_generated(key) else float("inf")
+    if not is_generated(key):
+        return float("inf")
+    return abs(now - int(key[:12], 16) / 1_000) if has_time(key) else 0.0
 
 
 def _generated_key(now: Instant, digits: str) -> str:
