@@ -39,6 +39,14 @@ def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
     assert encode_command(parse_command(given)) == encode_command(command) != record.value
 
 
+def test_an_engine_of_0_12_0_does_not_get_the_ends_of_waits_which_it_would_refuse():
+    known = {"type": "poll_steps", **FENCE, "follows": "a"}
+    record = command_record("commands", 0, b"q", parse_command(known | {"wait_ends": {}}))
+    headers = [(name, value) for name, value in record.headers if name == "new-fields"]
+    add_new_fields(given := read_object(record.value), headers)
+    assert parse_command(given) == parse_command(known)
+
+
 def test_commands_are_joined_in_order_and_keep_their_headers():
     headers = [(), (), (CAN_WAIT,), (CAN_WAIT,), ()]
     records = [NewRecord("commands", 0, b"q", b'{"n":%d}' % n, each) for n, each in enumerate(headers)]

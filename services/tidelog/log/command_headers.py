@@ -2,7 +2,8 @@
 
 An engine refuses a field that it does not know, but ignores such a header. So the fields that workers
 send, and that earlier engines lack, travel in a header. That needs no negotiation, and holds even if such
-an engine takes over while the command is in the log.
+an engine takes over while the command is in the log. Each release needs a header of its own for that, because
+an engine also refuses an unknown field in a header that it reads.
 """
 
 from collections.abc import Iterable
@@ -32,7 +33,9 @@ CAN_WAIT: Final = ("can-wait", b"1")
 """The sender goes on without a reply, so the commands of this record may share a later transaction."""
 UNAWAITED: Final = ("unawaited", b"1")
 """The caller has not waited for the reply, so a refused command of this record also goes to `rejects`."""
-_NEW_FIELDS: Final = "new-fields"
+_FIELDS_OF_0_12: Final = "new-fields"
+_FIELDS_OF_0_13: Final = "new-fields-13"
+_NEW_FIELDS: Final = frozenset({_FIELDS_OF_0_12, _FIELDS_OF_0_13})
 _DEFAULTS: Final = {field.name: field.default for cls in (Claim, OutcomeRow) for field in fields(cls)}
 """The encoder leaves out a duration only if it is the default object itself. An equal one is written."""
 
@@ -46,7 +49,7 @@ def command_record(
 
 
 def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
-    """Encode a command without its new fields, and as a header those of them that it has."""
+    """Encode a command without its new fields, and as headers those of them that it has."""
     new: dict[str, object] = {}
     if isinstance(command, StepCommand) and command.follows is not None:
         new = {"follows": command.follows}
@@ -57,15 +60,16 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
     elif type(command) is Report and any(rows := list(map(_new_fields_of, command.outcomes))):
         new = {"outcomes": rows}
         command = replace(command, outcomes=list(map(_without_new_fields, command.outcomes)))
+    headers: tuple[Header, ...] = ((_FIELDS_OF_0_12, encode(new)),) if new else ()
     if type(command) is PollSteps and command.wait_ends is not None:
-        new["wait_ends"] = command.wait_ends
+        headers += ((_FIELDS_OF_0_13, encode({"wait_ends": command.wait_ends})),)
         command = replace(command, wait_ends=None)
-    return encode_command(command), ((_NEW_FIELDS, encode(new)),) if new else ()
+    return encode_command(command), headers
 
 
 def whole_command(record: NewRecord) -> bytes:
     """The value of a `command_record`, with the fields that it has in a header."""
-    if all(name != _NEW_FIELDS for name, _ in record.headers):
+    if all(name not in _NEW_FIELDS for name, _ in record.headers):
         return record.value or b""
     given = read_object(record.value)
     add_new_fields(given, record.headers)
@@ -88,7 +92,7 @@ def _without_new_fields(row: Outcome) -> Outcome:
 def add_new_fields(given: dict[str, Json], headers: Iterable[tuple[str, bytes | None]]) -> None:
     """Add the fields in the headers of a record to one of its commands. Raises `NotACommand`."""
     for name, value in headers:
-        if name == _NEW_FIELDS:
+        if name in _NEW_FIELDS:
             new = read_object(value)
             match given.get("outcomes"), new.pop("outcomes", None):
                 case list(rows), list(additions):
