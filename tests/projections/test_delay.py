@@ -13,7 +13,7 @@ from tidelog import NewJob
 from tidelog.inspection.lag import wait_until_fresh
 from tidelog.roles.projector import Projector
 from tidelog.util.clock import cancel_and_wait
-from tidelog_events.identity import random_key
+from tidelog_events.identity import follow_up_key, random_key
 from tidelog_events.instants import Instant
 from tidelog_projections.projection import Projection
 from tidelog_projections.wakeups import Listener
@@ -94,9 +94,12 @@ async def test_a_reader_wakes_the_projector(projection, tables, dsn, read, monke
         assert await tables.tuples("SELECT state FROM jobs") == [("Cancelled",)]
 
 
-async def test_a_job_with_a_new_key_is_found_although_its_engine_decides_it_later(projection, monkeypatch):
+@pytest.mark.parametrize("key", [None, follow_up_key("default/parent")], ids=["enqueued", "follow-up"])
+async def test_a_job_with_a_new_key_is_found_although_its_engine_decides_it_later(
+    projection, monkeypatch, key
+):
     monkeypatch.setattr("tidelog_projections.projection._NEW_SECONDS", BOUND)
-    job_id, story = NewJob("work").job_id, ended_job()
+    job_id, story = NewJob("work", key=key).job_id, ended_job()
     log = await log_of(story)
     async with at_work(Projector(log, TOPICS, projection)):
         reading = asyncio.create_task(projection.job(job_id))
