@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
+from itertools import count
 from unittest.mock import patch
 
 import pytest
@@ -37,6 +38,28 @@ async def test_a_small_follow_up_stays_in_the_log_and_runs(app):
         harness.assert_output("default/next", "Quillfeather")
         assert not await harness.client.large_values.store.ids()
         assert (b"Quillfeather" in b"".join(harness.script())) == (app.encryption is None)
+
+
+async def test_a_chunk_that_is_called_again_starts_no_follow_up_of_its_failed_call(app):
+    calls, seen = count(1), []
+
+    @app.job("store")
+    async def store(text: str) -> None:
+        seen.append(text[0])
+
+    @app.chunk("embed", size=2, wait=1, calls=1)
+    async def embed(contexts: list[JobContext], size: list[int]) -> None:
+        call = next(calls)
+        for ctx, times in zip(contexts, size, strict=True):
+            ctx.follow_up(store.job(str(call) * times))
+        if call == 1:
+            raise ConnectionError("the commit has failed")
+
+    async with Harness(app, worker=WorkerSettings(concurrency=4)) as harness:
+        for _ in range(2):
+            await harness.enqueue(embed.job(300_000))
+        await harness.advance(10)
+    assert seen == ["2", "2"]
 
 
 async def test_steps_go_to_the_store_once_an_attempt_has_used_their_room_in_the_log(app):

@@ -42,7 +42,6 @@ _SMALL_STEP_BYTES: Final = 128
 """A reference would take about as much room."""
 _FOLLOW_UP_BYTES: Final = 3_072
 """A report has room for 100 follow-ups with such payloads, even if they are encrypted."""
-_PLACEHOLDER: Final = dumps("-" * MAX_REFERENCE_BYTES)
 _IN_MEMORY_BYTES: Final = 1_048_576
 _LOADS_AT_ONCE: Final = 8
 
@@ -264,9 +263,11 @@ class AttemptCodec:
             used = Key.for_data(new.data_key, os.urandom(KEY_BYTES))
         if used is not None:
             sent = new.encrypted(used)
-        entry = follow_up_entry(sent.with_reference(_PLACEHOLDER) if is_large else sent)
+        if is_large:  # numbered, since a chunk that is called again gives the same id to another payload
+            sent = sent.with_reference(dumps(str(len(self._stand_ins)).zfill(MAX_REFERENCE_BYTES)))
+        entry = follow_up_entry(sent)
         if is_large or used is not own:
-            self._stand_ins.setdefault(entry, (new, is_large))
+            self._stand_ins[entry] = new, is_large
         return new.job_id, entry
 
     async def encode_success(self, success: Success, *, is_large: bool) -> None:
