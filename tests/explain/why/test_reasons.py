@@ -15,9 +15,10 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts
 from tidelog_events.states import JobState
-from tidelog_events.steps import JobWait, WaitKind
+from tidelog_events.steps import JobWait, StepKind, StepRecord, WaitKind
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
+from tidelog_projections.read.program import program
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
 
 NOW = Instant(1_800_000_000 * SECOND)
@@ -89,6 +90,18 @@ def test_a_cancellation_without_an_actor_that_outlived_the_attempt() -> None:
     assert soon.code == ReasonCode.SOON
     assert cancel.sentence.startswith("Cancellation was requested at 2027-")
     assert "will end without running" in cancel.sentence
+
+
+@pytest.mark.parametrize("seconds", [600, -600, None])
+def test_a_dead_letter_with_undos_names_the_deadline_for_its_repair(seconds) -> None:
+    deadline = seconds and NOW + seconds * SECOND
+    job = replace(JOB, state=JobState.DEAD_LETTERED, terminal_at=NOW, deadline=deadline)
+    undo = StepRecord(
+        name="on-cancel:seat", kind=StepKind.STEP, value=b"{}", marks=("on_cancel",), attempt=1, at=NOW
+    )
+    [reason] = explain(snapshot(JobDiagnostics(job=job, operations=program(job, [undo], [], NOW))))
+    assert ("Repair it before 2027-01-15T08:10:00Z" in reason.sentence) == (seconds == 600)
+    assert ("deadline" in reason.sentence) == (seconds == 600)
 
 
 def test_postgres_may_be_behind() -> None:

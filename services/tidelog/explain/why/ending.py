@@ -17,6 +17,7 @@ from tidelog_events.causes import (
     is_unfinished_at_deadline,
     lease_expired,
 )
+from tidelog_events.instants import Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -35,10 +36,10 @@ _BECAUSE: Final = {
 }
 
 
-def ended(diagnostics: JobDiagnostics, job: JobRecord) -> Reason:
+def ended(diagnostics: JobDiagnostics, job: JobRecord, now: Instant) -> Reason:
     """The reason of a job in a terminal state."""
     return Reason(
-        ReasonCode.ENDED, _end_of(job) + _advice(diagnostics, job) + expiry_hint(job), _details(job)
+        ReasonCode.ENDED, _end_of(job) + _advice(diagnostics, job, now) + expiry_hint(job), _details(job)
     )
 
 
@@ -95,7 +96,7 @@ def _details(job: JobRecord) -> dict[str, Json]:
     }
 
 
-def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+def _advice(diagnostics: JobDiagnostics, job: JobRecord, now: Instant) -> str:
     repairs = repairs_of(diagnostics, job)
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         purge = (
@@ -120,6 +121,8 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     advice = _going_forward(diagnostics, job, repairs)
     if repairs.undos.pending:
         advice += f" {repairs.cancel().advice('go back instead', suggest('cancel', job.job_id))}"
+        if job.deadline is not None and job.deadline > now:
+            advice += f" Repair it before {at(job.deadline)}, when its deadline may start the undos."
     return advice
 
 

@@ -104,7 +104,7 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
             if job.cancel_requested:
                 yield _cancel_requested(snapshot, "The handler has not stopped yet.")
         case JobState.SUCCEEDED | JobState.CANCELLED | JobState.DEAD_LETTERED | JobState.QUARANTINED:
-            yield ended(snapshot.diagnostics, job)
+            yield ended(snapshot.diagnostics, job, snapshot.now)
             if snapshot.diagnostics.line is not None:
                 yield order_reason(job, snapshot.diagnostics.line)
         case _:
