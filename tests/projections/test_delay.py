@@ -19,6 +19,7 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.wakeups import Listener
 
 FOREVER = 10 * BOUND
+YEAR_2020 = Instant(1_577_836_800_000_000)
 HOLDERS = """
 SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objid = x'71DE0004'::int AND mode = 'ShareLock'
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -104,7 +105,7 @@ async def test_a_job_with_a_new_key_is_found_although_its_engine_decides_it_late
     async with at_work(Projector(log, TOPICS, projection)):
         reading = asyncio.create_task(projection.job(job_id))
         assert await projection.job("default/missing") is None
-        assert await projection.job(f"default/{random_key(Instant(0), bytes(7))}") is None
+        assert await projection.job(f"default/{random_key(YEAR_2020, bytes(7))}") is None
         story.enqueue(job_id)
         write(log, story)
         assert (await reading).job_id == job_id
