@@ -166,21 +166,32 @@ async def test_new_partitions_may_take_longer_than_a_request(log, topics, monkey
         await log.create_topics([TopicSpec(topics.links, 2)])
 
 
-async def test_a_topic_that_is_deleted_while_it_is_described_is_left_out(
-    log: Log, topics: Topics, kafka_admin: AIOKafkaAdminClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+async def vanishing_replies(log, topics, kafka_admin, monkeypatch) -> None:
+    """Creates `replies` and `links`, and deletes `replies` just before the next request for settings."""
     await log.create_topics([TopicSpec(topics.replies, 1), TopicSpec(topics.links, 1)])
     ask_any = BrokerClient.ask_any
 
     async def delete_first(client, request):
         if isinstance(request, DescribeConfigsRequest):
+            monkeypatch.setattr(BrokerClient, "ask_any", ask_any)
             await kafka_admin.delete_topics([topics.replies])
             while topics.replies in await kafka_admin.list_topics():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         return await ask_any(client, request)
 
     monkeypatch.setattr(BrokerClient, "ask_any", delete_first)
+
+
+@pytest.mark.usefixtures("vanishing_replies")
+async def test_a_topic_that_is_deleted_while_it_is_described_is_left_out(log: Log, topics: Topics) -> None:
     assert list(await log.describe_topics([topics.replies, topics.links])) == [topics.links]
+
+
+@pytest.mark.usefixtures("vanishing_replies")
+async def test_a_topic_that_is_deleted_while_it_is_compared_is_created(log: Log, topics: Topics) -> None:
+    specs = [TopicSpec(topics.replies, 1), TopicSpec(topics.links, 1)]
+    assert await log.create_topics(specs) == [topics.replies]
 
 
 def test_the_manual_lists_the_topics_that_init_creates() -> None:

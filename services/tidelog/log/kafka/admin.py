@@ -376,12 +376,12 @@ class KafkaAdmin:
     async def _find_missing(self, by_name: Mapping[str, TopicSpec]) -> list[str]:
         """The names of the topics that do not exist. Raises `TopicMismatch` for one that differs."""
         counts = await self._count_partitions(list(by_name))
-        configs = await self._read_configs(list(counts))
-        for name, count in counts.items():
-            spec, cleanup = by_name[name], configs[name][CLEANUP]
-            if (count, cleanup) != (spec.partitions, spec.cleanup.value):
-                raise topic_mismatch(spec, count, cleanup)
-        return [name for name in by_name if name not in counts]
+        found = await self.describe_topics(list(counts))  # without a topic that was deleted meanwhile
+        for name, topic in found.items():
+            spec = by_name[name]
+            if (counts[name], topic.cleanup) != (spec.partitions, spec.cleanup.value):
+                raise topic_mismatch(spec, counts[name], topic.cleanup)
+        return [name for name in by_name if name not in found]
 
     async def _create(self, specs: Sequence[TopicSpec]) -> list[str]:
         factor, min_insync = await self._choose_replication(specs)
