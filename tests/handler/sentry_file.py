@@ -1,5 +1,6 @@
 """Sentry as the manual sets it up, with tracing. Its transport writes the file `sentry.jsonl`."""
 
+import atexit
 import json
 import logging
 from pathlib import Path
@@ -24,7 +25,16 @@ def start_sentry(event_level=logging.ERROR, **options):
         traces_sample_rate=1.0,
         **options,
     )
+    atexit.register(_finish_spans, sentry_sdk.get_client().span_batcher)  # it runs before Sentry's own flush
     return sentry_sdk
+
+
+def _finish_spans(batcher):
+    """Sentry does not wait for the spans that its daemon thread has begun to send."""
+    thread = batcher._flusher  # noqa: SLF001
+    batcher.kill()
+    if thread is not None:
+        thread.join()
 
 
 class Received:
