@@ -1,6 +1,7 @@
 """Creating and upgrading the schema, and reading it with few rights."""
 
 import asyncio
+import re
 from importlib import resources
 from urllib.parse import urlsplit
 from uuid import uuid4
@@ -25,10 +26,12 @@ async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_
     await asyncio.gather(*(projection.close() for projection in projections))
     files = (resources.files("tidelog_projections") / "schema").iterdir()
     scripts = {int(file.name[:3]): file.read_text() for file in files if file.name != "functions.sql"}
-    # The migrations that the last release can run beside share its row, which names the newest of them.
-    is_added = f"-- Compatible with version {versions[-2][0]}."
-    own_rows = {number for number, script in scripts.items() if not script.startswith(is_added)}
-    assert versions == [(number,) for number in sorted({*own_rows, max(scripts)})]
+    # The migrations that a release can run beside share its row, which names the newest of them.
+    rows = set()
+    for number, script in scripts.items():
+        compatible = re.match(r"-- Compatible with version (\d+)\.", script)
+        rows.add(int(compatible[1]) if compatible else number)
+    assert versions == [(number,) for number in sorted({*rows, max(scripts)})]
 
 
 async def test_an_upgrade_may_take_longer_than_other_statements(
