@@ -164,23 +164,26 @@ app.job("generous", timeout=300)(compute)
 
 
 @pytest.fixture
-def events():
-    return []
+def site(running, tmp_path):
+    (tmp_path / "stuck.py").write_text(APP)
+    return Installation(tmp_path, dict(running.variables))
 
 
 @pytest.fixture
-def site(running, tmp_path, events):
+def events(site):
+    """Turns Sentry on. It then imports every installed library that it knows, which takes seconds."""
+    events = []
+
     class Sentry(BaseHTTPRequestHandler):
         def do_POST(self):
             events.append(gzip.decompress(self.rfile.read(int(self.headers["Content-Length"]))).decode())
             self.send_response(200)
             self.end_headers()
 
-    (tmp_path / "stuck.py").write_text(APP)
     with HTTPServer(("127.0.0.1", 0), Sentry) as server:
         (thread := threading.Thread(target=server.serve_forever, args=[0.02])).start()
-        dsn = f"http://key@127.0.0.1:{server.server_port}/1"
-        yield Installation(tmp_path, {**running.variables, "DSN": dsn})
+        site.variables["DSN"] = f"http://key@127.0.0.1:{server.server_port}/1"
+        yield events
         server.shutdown()
         thread.join()
 
