@@ -134,12 +134,13 @@ def test_four_processes_on_a_small_postgres(tmp_path, free_port):
         while not has_reloaded.wait(0.05):
             enqueue(timeout=3)
 
+    keeps_frozen = "--timeout-worker-healthcheck=45"  # by default, uvicorn kills it before it can wake up
     with running_server() as postgres:
         postgres.sql("ALTER SYSTEM SET max_connections = 40")
         postgres.stop()
         postgres.start()
         with (
-            serving(tmp_path, postgres.dsn, free_port, "--workers=4") as (server, browser),
+            serving(tmp_path, postgres.dsn, free_port, "--workers=4", keeps_frozen) as (server, browser),
             ThreadPoolExecutor(8) as pool,
         ):
             for _ in range(4):
