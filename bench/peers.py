@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -17,7 +17,6 @@ from tempfile import TemporaryDirectory
 from typing import Annotated, Final
 
 import orjson
-import psutil
 import typer
 from rich.console import Console
 from rich.table import Table
@@ -73,31 +72,44 @@ class _Entrant:
         return self.tool in TOOLS and TOOLS[self.tool].uses_kafka
 
 
+@dataclass(frozen=True, slots=True)
+class _Kafka:
+    address: str
+    data: Path
+    pid: int
+
+
 @contextmanager
-def _broker() -> Iterator[tuple[str, Path]]:
-    """A broker on this machine, so that its CPU time counts. Yields its address and data when warm."""
+def _broker(entrant: _Entrant) -> Iterator[_Kafka]:
+    """A warm broker on this machine, so that its CPU time counts.
+
+    Each entrant gets its own, because Tidelog may change whether the broker flushes its internal topics.
+    """
+    warm_up = entrant
+    if not entrant.tool.startswith("tidelog"):
+        warm_up = _Entrant("warm-up", "tidelog-kafka-unflushed", Path(sys.executable))
     with TemporaryDirectory(prefix=_PREFIX) as folder:
         broker = JavaBroker(Path(folder))
         broker.java_options = _JAVA_OPTIONS
         broker.start()
         try:
-            kafka = broker.address, Path(folder) / "data"
-            _run(_Entrant("warm-up", "tidelog-kafka", Path(sys.executable)), "defaults", _WARM_UP_JOBS, kafka)
+            kafka = _Kafka(broker.address, Path(folder) / "data", broker.pid)
+            _run(warm_up, "defaults", _WARM_UP_JOBS, kafka)
             yield kafka
         finally:
             broker.stop()
 
 
-def _run(entrant: _Entrant, scenario: str, jobs: int, kafka: tuple[str, Path] | None) -> Values:
+def _run(entrant: _Entrant, scenario: str, jobs: int, kafka: _Kafka | None) -> Values:
     """Returns nothing if the scenario fails."""
     with TemporaryDirectory(prefix=_PREFIX) as folder, TemporaryDirectory(prefix=_PREFIX) as postgres:
         server = EmbeddedPostgres.start_blocking(Path(postgres))
         try:
             postmaster = int((server.folder / "data/postmaster.pid").read_text().split()[0])
-            servers = [postmaster, *(child.pid for child in psutil.Process().children() if kafka)]
+            servers = [postmaster, kafka.pid] if kafka else [postmaster]
             if entrant.tool == "restate":
                 servers = []  # it has its own storage
-            address, data = kafka or ("", "")
+            address, data = (kafka.address, kafka.data) if kafka else ("", "")
             load = SCENARIOS[scenario].slots, SCENARIOS[scenario].queues
             setup = Setup(
                 entrant.tool, scenario, jobs, folder, server.dsn, address, str(data), servers, *load
@@ -120,7 +132,10 @@ def _run(entrant: _Entrant, scenario: str, jobs: int, kafka: tuple[str, Path] | 
 
 
 def _round(
-    entrants: Sequence[_Entrant], scenarios: Sequence[str], jobs: int | None, kafka: tuple[str, Path] | None
+    entrants: Sequence[_Entrant],
+    scenarios: Sequence[str],
+    jobs: int | None,
+    brokers: Mapping[_Entrant, _Kafka],
 ) -> dict[str, dict[Figure, float]]:
     """Each scenario with one tool after the other."""
     values: dict[str, dict[Figure, float]] = {entrant.title: {} for entrant in entrants}
@@ -130,7 +145,7 @@ def _round(
             share = TOOLS[entrant.tool].share if entrant.tool in TOOLS else 1
             count = max(1, round((jobs or scenario.jobs) * share)) if scenario.scales else scenario.jobs
             with _stderr.status(f"{name}: {entrant.title}"):
-                found = _run(entrant, name, count, kafka if entrant.uses_kafka else None)
+                found = _run(entrant, name, count, brokers.get(entrant))
             _stderr.print(entrant.title, {figure.label: round(value, 1) for figure, value in found.items()})
             values[entrant.title] |= found
     return values
@@ -185,10 +200,11 @@ def main(
     scenarios = list(map(str, scenario or ())) or [name for name in SCENARIOS if name != "crowd"]
     found: dict[str, list[Values]] = {entrant.title: [] for entrant in entrants}
     try:
-        with _broker() if any(entrant.uses_kafka for entrant in entrants) else nullcontext() as kafka:
+        with ExitStack() as stack:
+            brokers = {each: stack.enter_context(_broker(each)) for each in entrants if each.uses_kafka}
             for number in range(rounds):
                 order = entrants[::-1] if number % 2 else entrants  # the broker is warmer for later ones
-                for title, values in _round(order, scenarios, jobs, kafka).items():
+                for title, values in _round(order, scenarios, jobs, brokers).items():
                     found[title].append(values)
     except (TidelogError, NoBroker) as error:
         _stderr.print(f"The comparison failed: {error}", style="red", markup=False)

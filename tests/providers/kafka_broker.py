@@ -143,6 +143,10 @@ class JavaBroker(Broker):
         if not (folder / "data").exists():
             self._format(cluster_id)
 
+    @property
+    def pid(self) -> int:
+        return self._running().pid
+
     def pause(self) -> None:
         process = self._signal(signal.SIGSTOP)
         os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)  # its threads stop one by one
@@ -212,11 +216,15 @@ class JavaBroker(Broker):
     def _class_path(self) -> str:
         return f"{self._jars}/*:{self._folder}"  # a test may put plugins into the folder
 
-    def _signal(self, number: signal.Signals) -> subprocess.Popen[bytes]:
+    def _running(self) -> subprocess.Popen[bytes]:
         if self._process is None or self._process.poll() is not None:
             raise RuntimeError("the broker is not running")
-        self._process.send_signal(number)
         return self._process
+
+    def _signal(self, number: signal.Signals) -> subprocess.Popen[bytes]:
+        process = self._running()
+        process.send_signal(number)
+        return process
 
     def _wait(self, seconds: float) -> None:
         if self._process is not None:
