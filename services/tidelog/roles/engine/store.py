@@ -219,6 +219,8 @@ class Store:
     def clear(self) -> None:
         """Delete everything. Raises `StoreFailed`."""
         with disk.locked(self._folder.parent), self._failing():
+            if not self._is_damaged and self._db.latest_sequence_number() == 0:
+                return  # nothing was ever written
             self._close_database()
             _destroy(self._folder)
             create_folder(self._folder)
@@ -627,6 +629,7 @@ def _options() -> Any:
     options.set_memtable_whole_key_filtering(True)
     # A file has 64 MB. Looking for an id in a closed one takes four times as long.
     options.set_max_open_files(512)
+    options.set_max_file_opening_threads(1)  # starting the default's 16 takes as long as all the rest
     options.set_stats_dump_period_sec(0)
     options.set_keep_log_file_num(1)
     options.set_max_log_file_size(1024 * 1024)
