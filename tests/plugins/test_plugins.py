@@ -12,6 +12,8 @@ import pytest
 from tests.cli.running import PROCESS_SECONDS, is_alive
 from tests.providers.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -375,15 +375,12 @@ async def test_jobs_are_exempt_from_garbage_collection(house: House, monkeypatch
         return sum(isinstance(found, Job) for found in gc.get_objects())
 
     monkeypatch.setattr("tidelog.roles.engine.processor._FREEZE_EVENTS", 2)
-    try:
-        async with house.running(processor_settings=EXEMPT):
-            await house.ask(enqueue("q/a", command_id="1"))
-            await house.ask(enqueue("q/b", command_id="2"))
-            await until(lambda: not collectable_jobs())
-        async with house.running(processor_settings=EXEMPT):
-            await until(lambda: not collectable_jobs())
-    finally:
-        gc.unfreeze()
+    async with house.running(processor_settings=EXEMPT):
+        await house.ask(enqueue("q/a", command_id="1"))
+        await house.ask(enqueue("q/b", command_id="2"))
+        await until(lambda: not collectable_jobs())
+    async with house.running(processor_settings=EXEMPT):
+        await until(lambda: not collectable_jobs())
 
 
 async def test_jobs_are_freed_when_a_takeover_has_replaced_them(
@@ -396,16 +393,13 @@ async def test_jobs_are_freed_when_a_takeover_has_replaced_them(
     gc.collect()  # states of earlier tests
     monkeypatch.setattr(PartitionState, "__del__", lambda state: freed.append(len(state.jobs)), raising=False)
     log = FaultyLog(await cluster.connect(), once(Fault.REFUSED, house.topics.transitions))
-    try:
-        async with house.running(processor_settings=EXEMPT):
-            await house.ask(enqueue("q/a", command_id="1"))
-        async with house.running(log, processor_settings=EXEMPT) as engine:
-            await house.ask(enqueue("q/b", command_id="2"))
-            assert engine.counters.failures == 1
-            gc.collect()
-            assert freed == [1, 2]
-    finally:
-        gc.unfreeze()
+    async with house.running(processor_settings=EXEMPT):
+        await house.ask(enqueue("q/a", command_id="1"))
+    async with house.running(log, processor_settings=EXEMPT) as engine:
+        await house.ask(enqueue("q/b", command_id="2"))
+        assert engine.counters.failures == 1
+        gc.collect()
+        assert freed == [1, 2]
 
 
 @on_every_log
