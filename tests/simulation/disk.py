@@ -134,6 +134,9 @@ class _Database:
     def iter(self, options):
         return _Cursor(self, self._rows(), options.upper_bound)
 
+    def latest_sequence_number(self):
+        return len(self._rows())
+
     def put(self, key, value):
         self.write({key: value})
 
