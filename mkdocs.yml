@@ -174,3 +174,4 @@ nav:
       - adr/0023-an-upgrade-can-be-taken-back.md
       - adr/0024-the-log-confirms.md
       - adr/0025-a-queue-has-its-own-retention.md
+      - adr/0026-unset-fields-are-stored-in-the-value.md

@@ -99,6 +99,7 @@ async def result_of(hint, value):
         (dict[str, Any] | Cat, TOM),
         (Fox | dict, {"name": "Tom"}),
         (list[Fox] | list[dict], [{"name": "Tom"}]),
+        (dict[str, str | date], {"day": date(2026, 1, 2)}),
     ],
 )
 async def test_a_result_that_may_be_of_another_class_raises(hint, value):
@@ -123,7 +124,7 @@ async def test_a_result_that_may_be_of_another_class_raises(hint, value):
         (list[Fox] | list[dict], [Fox(name="a")]),
         (dict[str, Fox] | dict[str, Any], {"a": Fox(name="a")}),
         (Fox | dict, {"kind": "other", "name": "a"}),
-        (dict[str, str | date], {"day": "2026-01-02"}),
+        (dict[str, str | date], {"day": "tomorrow"}),
         (tuple[JsonValue, int | str], ({"a": [{}]}, 1)),
         (Tree, {"a": [1, {"b": []}]}),
     ],

@@ -1,15 +1,33 @@
-"""A model arrives with the same fields unset, so that a partial update stays partial."""
+"""A model arrives with the values that it had, and with the same fields unset, whatever a deploy changes."""
 
+import json
+import math
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from datetime import date
+from decimal import Decimal
+from typing import Any, Literal
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    SecretBytes,
+    SecretStr,
+    ValidationError,
+    create_model,
+    model_validator,
+)
 
-from tidelog import App, Retry, StrictContext
+from tidelog import App, InvalidArguments, ObserverContext, Retry, StrictContext, ValueUnreadable, returning
+from tidelog.encryption import Encryption, Keys
 from tidelog.handler import signature
 from tidelog.testing import Harness
+from tidelog_events.transitions import Enqueued, StepRecorded
+from tidelog_events.unset_fields import UNSET_FIELDS
 
 
 class Address(BaseModel):
@@ -39,6 +57,7 @@ class Dog(Cat):
     kind: Literal["dog"] = "dog"
 
 
+SENTINEL = object()
 PATCHES = [Patch(), Patch(name="Anna"), Patch(email=None), Patch(address=Address(city="Bonn"), labels=[])]
 
 
@@ -47,7 +66,7 @@ def changes(patch):
 
 
 @pytest.mark.parametrize("patch", PATCHES, ids=lambda patch: str(changes(patch)))
-async def test_arguments_steps_and_calls_keep_the_unset_fields(patch):
+async def test_arguments_steps_calls_and_signals_keep_the_unset_fields(patch):
     app, seen = App(), []
 
     def read() -> Patch:
@@ -60,10 +79,11 @@ async def test_arguments_steps_and_calls_keep_the_unset_fields(patch):
     @app.job("update", retry=Retry(max_attempts=1))
     async def update(ctx: StrictContext, given: Patch, change: Change) -> None:
         found = await ctx.step("read", read), await ctx.call("child", child.job(given))
-        seen.extend((given, change.patches["a"][0], *found))
+        seen.extend((given, change.patches["a"][0], *found, await ctx.wait_for("edit", Patch, timeout=60)))
 
     async with Harness(app) as h:
-        await h.call(update.job(patch, Change({"a": [patch]})))
+        await h.signal_job(await h.enqueue(update.job(patch, Change({"a": [patch]}))), "edit", patch)
+        await h.run_until_idle()
     assert seen
     assert [changes(each) for each in seen] == [changes(patch)] * len(seen)
 
@@ -102,7 +122,7 @@ async def test_a_recorded_value_holds_a_default_that_a_deploy_might_change():
         job_id = await h.enqueue(ship.job())
         await h.run_until_idle()
         values = {step.name: step.value for step in await h.client.steps(job_id)}
-    assert [values[name] for name in ("step", "call")] == [{"city": "Bonn"}] * 2
+    assert [values[name] for name in ("step", "call")] == [{"street": None, "city": "Bonn"}] * 2
 
 
 async def test_a_field_that_its_default_would_not_restore_is_sent():
@@ -133,10 +153,10 @@ async def test_a_call_that_was_recorded_with_all_fields_continues(monkeypatch):
 
     async with Harness(app) as h:
         with monkeypatch.context() as patch:
-            patch.setattr(signature, "unset_fields", lambda _: {})
+            patch.setattr(signature, "unset_fields", lambda _: ({}, {}))
             job_id = await h.enqueue(caller.job())
             await h.run_due()
-        assert "email" in h.jobs(wire_name="child")[0].payload_value["given"]
+        assert "email" in json.loads(h.jobs(wire_name="child")[0].payload)["given"]
         await h.advance(120)
         h.assert_state(job_id, "Succeeded")
 
@@ -164,3 +184,263 @@ async def test_unset_fields_still_tell_the_classes_of_a_union_apart():
         await h.signal_job(await h.enqueue(review.job(Reject())), "signal", Reject())
         await h.run_until_idle()
     assert seen == [Reject()] * 4
+
+
+def order_class(currency="EUR", limit=None, extra="ignore"):
+    """The model as a deploy with these defaults has it."""
+    return create_model(
+        "Order",
+        __config__=ConfigDict(extra=extra),
+        amount=int,
+        currency=(str, Field(currency, alias="currencyCode")),
+        limit=(int | None, limit),
+    )
+
+
+def job_taking(hint):
+    """A job whose only argument, `value`, has this hint."""
+
+    def take(value) -> None: ...
+
+    take.__annotations__["value"] = hint
+    return App().job("take")(take)
+
+
+def received(payload, hint):
+    return job_taking(hint).signature.decode_arguments(payload)["value"]
+
+
+def as_the_last_release_reads(text):
+    """It knows no member for unset fields, and its models ignore that key."""
+    return json.loads(text, object_hook=lambda found: {k: v for k, v in found.items() if k != UNSET_FIELDS})
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid", "allow"])
+async def test_no_stored_value_follows_the_default_of_a_later_deploy(extra):
+    old, new = order_class(extra=extra), order_class("USD", 5, extra)
+    app, seen, current = App(), [], old
+
+    def quote() -> old:
+        return old(amount=100)
+
+    child = app.job("quote")(quote)
+
+    @App().job("quote")
+    def new_quote() -> new: ...
+
+    @app.job("pass-on")
+    async def pass_on(order: new) -> None:
+        seen.append(order)
+
+    @app.job("charge")
+    async def charge(ctx: StrictContext, order: new) -> None:
+        step = await ctx.step("step", returning(current, lambda: current(amount=100)))
+        await ctx.call("call", child.job())
+        signal = await ctx.wait_for("signal", current, timeout=3600)
+        await ctx.call("pass-on", pass_on.job(order))
+        seen.extend((order, step, signal))
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(
+            "charge", {"order": json.loads(job_taking(old).job(quote()).payload)["value"]}
+        )
+        await h.run_due()
+        current = new
+        await h.signal_job(job_id, "signal", quote())
+        await h.run_until_idle()
+        seen.append(await h.result(h.jobs(wire_name="quote")[0].job_id, new_quote))
+    assert [(each.currency, each.limit, changes(each)) for each in seen] == [
+        ("EUR", None, {"amount": 100})
+    ] * 5
+
+
+@pytest.mark.parametrize(
+    ("hint", "wrap", "unwrap"),
+    [
+        (lambda order: list[order | None], lambda order: [None, order], lambda value: value[1]),
+        (lambda order: dict[date, order], lambda order: {date.min: order}, lambda value: value[date.min]),
+        (lambda order: RootModel[list[order]], lambda order: [order], lambda value: value.root[0]),
+        (
+            lambda order: create_model("Cart", first=(order, Field(alias="firstOrder"))),
+            lambda order: {"firstOrder": order},
+            lambda value: value.first,
+        ),
+    ],
+)
+def test_a_nested_model_keeps_its_default_too(hint, wrap, unwrap):
+    old, new = order_class(), order_class("USD")
+    order = unwrap(received(job_taking(hint(old)).job(wrap(old(amount=100))).payload, hint(new)))
+    assert (order.currency, changes(order)) == ("EUR", {"amount": 100})
+
+
+async def test_a_step_that_returns_a_dict_for_a_model_records_the_defaults():
+    app = App()
+
+    @app.job("ship")
+    async def ship(ctx: StrictContext) -> dict[str, str]:
+        return changes(await ctx.step("step", returning(Address, lambda: {"street": "Ring"})))
+
+    async with Harness(app) as h:
+        assert await h.call(ship.job(), key="a") == {"street": "Ring"}
+        assert (await h.client.steps("default/a"))[0].value == {"street": "Ring", "city": "Bonn"}
+
+
+async def test_encrypted_arguments_keep_their_defaults_and_their_secrets():
+    old, new = (create_model("Login", key=SecretBytes, region=(str, default)) for default in ("eu", "us"))
+    encryption = Encryption(Keys({"one": bytes(32)}, current="one"))
+    sender, worker = App(encryption=encryption), App(encryption=encryption)
+
+    @sender.job("login")
+    async def send(login: old) -> None: ...
+
+    @worker.job("login")
+    async def log_in(login: new) -> list[str]:
+        return [login.key.get_secret_value().hex(), login.region, *login.model_fields_set]
+
+    async with Harness(worker) as h:
+        job_id = await h.enqueue(send.job(old(key=b"\xff")))
+        h.assert_enqueued("login", payload={"login": {"region": "eu"}})
+        assert await h.result(job_id) == ["ff", "eu", "key"]
+
+
+def test_the_models_of_an_iterator_keep_their_unset_fields():
+    payload = job_taking(Iterable[Patch]).job(iter(PATCHES)).payload
+    assert list(map(changes, received(payload, Iterable[Patch]))) == list(map(changes, PATCHES))
+
+
+def test_a_field_that_has_become_required_gets_its_stored_default():
+    payload = job_taking(Address).job(Address()).payload
+    assert received(payload, create_model("Address", city=str)).city == "Bonn"
+
+
+def test_a_field_that_somebody_has_added_to_the_json_is_set():
+    payload = b'{"value":{"city":"Ulm","$unset_fields":{"street":null,"city":"Bonn"}}}'
+    assert changes(received(payload, Address)) == {"city": "Ulm"}
+
+
+def test_odd_defaults_and_validators_do_not_cost_the_other_fields_their_values():
+    def filter_class(currency_default):
+        class Filter(BaseModel):
+            name: str = None
+            below: float = math.inf
+            marker: Any = SENTINEL
+            token: SecretStr = SecretStr("sk-1234")
+            text: str | None = None
+            currency: str = currency_default
+
+            @model_validator(mode="after")
+            def has_a_condition(self):
+                assert self.model_fields_set
+                assert "name" not in self.model_fields_set or "text" not in self.model_fields_set
+                return self
+
+        return Filter
+
+    old = filter_class("EUR")
+    payload = job_taking(old).job(old(text="a")).payload
+    assert json.loads(payload)["value"][UNSET_FIELDS] == {"name": None, "currency": "EUR"}
+    assert dict(received(payload, filter_class("USD"))) == dict(old(text="a"))
+
+
+async def test_readers_without_types_see_all_fields():
+    app, seen = App(), []
+    complete = {"address": {"street": None, "city": "Bonn"}}
+
+    @app.job("ship")
+    async def ship(ctx: StrictContext, address: Address) -> None:
+        seen.append({"address": await ctx.wait_for("moved", timeout=60)})
+        assert address == Address()
+
+    @app.observer("audit", types=["enqueued"])
+    async def audit(event: Enqueued, ctx: ObserverContext) -> None:
+        seen.extend((json.loads(event.payload), (await ctx.job()).payload_value))
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(ship.job(Address()))
+        h.assert_enqueued("ship", payload=complete)
+        await h.signal_job(job_id, "moved", Address())
+        await h.run_until_idle()
+        assert [job.job_id for job in (await h.client.jobs().page(arguments="city=Bonn")).jobs] == [job_id]
+        assert [*seen, h.job(job_id).payload_value] == [complete] * 4
+
+
+async def test_the_last_release_finds_the_json_that_it_would_have_written():
+    app = App()
+
+    @app.job("ship")
+    async def ship(ctx: StrictContext, address: Address) -> None:
+        await ctx.step("step", returning(Address, lambda: address))
+        await ctx.wait_for("signal", Address, timeout=60)
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(ship.job(Address()))
+        await h.signal_job(job_id, "signal", Address())
+        await h.run_until_idle()
+        stored = {each.name: each.value for each in h.transitions() if isinstance(each, StepRecorded)}
+        stored["payload"] = h.job(job_id).payload
+    assert {name: as_the_last_release_reads(text) for name, text in stored.items()} == {
+        "payload": {"address": {}},
+        "step": {"city": "Bonn"},
+        "signal": {"street": None, "city": "Bonn"},
+    }
+
+
+def test_the_last_release_refuses_a_payload_whose_model_would_keep_the_member():
+    order = order_class(extra="allow")
+    arguments = create_model("Arguments", __config__=ConfigDict(extra="forbid"), value=order)
+    with pytest.raises(ValidationError, match="extra_forbidden"):
+        arguments.model_validate_json(job_taking(order).job(order(amount=100)).payload)
+
+
+def test_an_argument_cannot_smuggle_fields_in_the_reserved_key():
+    with pytest.raises(InvalidArguments, match=r"'value' .* reserves"):
+        job_taking(dict[str, Any]).job({UNSET_FIELDS: {"role": "admin"}})
+
+
+class Approve(BaseModel):
+    by: str
+
+
+class Reject(BaseModel):
+    by: str
+
+
+class Answer(BaseModel):
+    decision: Approve | Reject
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "is_ambiguous"),
+    [
+        (Answer, Answer(decision=Reject(by="ann")), True),
+        (str | Decimal, Decimal("19.99"), True),
+        (list[str] | list[date], [date.min], True),
+        (str | Decimal, "free", False),
+        (float | Decimal | None, Decimal("19.99"), False),
+        (dict[str, int | str | None], {"a": "1"}, False),
+        (list[int] | tuple[int, ...], [1], False),
+        (Cat | Dog, Dog(), False),
+    ],
+)
+async def test_signals_and_outputs_refuse_an_ambiguous_union(hint, value, is_ambiguous):
+    app = App()
+
+    @app.job("produce")
+    async def produce() -> hint:
+        return value
+
+    @app.job("wait")
+    async def wait(ctx: StrictContext) -> bool:
+        return await ctx.wait_for("answer", hint, timeout=60) == value
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(wait.job())
+        await h.signal_job(job_id, "answer", value)
+        await h.run_until_idle()
+        if is_ambiguous:
+            assert "fits several classes" in h.job(job_id).terminal_cause
+            with pytest.raises(ValueUnreadable, match="fits several classes"):
+                await h.call(produce.job())
+        else:
+            assert h.job(job_id).output_value is True
+            assert await h.call(produce.job()) == value

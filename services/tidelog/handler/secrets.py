@@ -11,9 +11,9 @@ from typing import Any, Final
 from pydantic import Secret, SecretBytes, SecretStr
 from pydantic_core import to_jsonable_python
 
+from tidelog.values.typed.roundtrip import MASK
 from tidelog_events.jsontext import JsonBytes, loads
 
-MASK: Final = "**********"
 BASE64_PATHS: Final = "$base64"
 
 _Path = list[str | int]

@@ -34,14 +34,15 @@ from tidelog.handler.hints import (
     required_object,
     required_secret,
 )
-from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
+from tidelog.handler.secrets import BASE64_PATHS, WithSecrets, revealed, with_bytes
 from tidelog.handler.strict_context import StrictContext
 from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinted_class, signature_of
 from tidelog.util.arrays import numpy_advice
 from tidelog.util.declarations import hidden_coroutine
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
-from tidelog.values.typed.hints import UnfitValue, value_type
+from tidelog.values.typed.hints import UnfitValue, kinds_in, value_type
 from tidelog.values.typed.roundtrip import (
+    MASK,
     NOT_ENCRYPTED,
     Loss,
     difference,
@@ -50,9 +51,10 @@ from tidelog.values.typed.roundtrip import (
     kind_of_error,
     omission,
 )
-from tidelog.values.typed.unset import unset_fields
+from tidelog.values.typed.unset import ALL_FIELDS, UnsetReader, json_of, unset_fields, with_unset_fields
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes, from_json_types, from_python
+from tidelog_events.unset_fields import UNSET_FIELDS, has_unset_fields
 
 _logger = logging.getLogger(__name__)
 
@@ -91,6 +93,7 @@ _DUMPS: Final[tuple[dict[str, Any], ...]] = (
 )
 """The options of `model_dump`. The payload is the first dump that comes back equal."""
 _UNKNOWN_FIELD: Final = ("extra_forbidden", "unexpected_keyword_argument")
+_RESERVED_KEY: Final = f"has the key {UNSET_FIELDS!r}, which Tidelog reserves. Pass that JSON as a string"
 _MAX_PARSED_DEPTH: Final = 200
 """pydantic reads fewer levels of JSON than it writes."""
 _FOR_BYTES: Final = '. For binary fields, give the model ser_json_bytes="base64" and val_json_bytes="base64"'
@@ -104,7 +107,7 @@ _DEPENDENCY: Final = (
 )
 
 Arguments: TypeAlias = tuple[JsonBytes, JsonBytes]
-"""A payload, and the same with the unset fields of its models."""
+"""A payload, and the same arguments as the digest of a call covers them."""
 
 
 class HandlerSignature:
@@ -162,6 +165,15 @@ class HandlerSignature:
         return self._model.__pydantic_core_schema__
 
     @cached_property
+    def _reader(self) -> UnsetReader[BaseModel]:
+        dump = partial(self._by_name, mode="json", options={"by_alias": True, **ALL_FIELDS})
+        return UnsetReader(dump, has_iterators="generator" in kinds_in(self.schema))
+
+    @cached_property
+    def _keeps_extra_fields(self) -> bool:
+        return _allows_extra_fields(self.schema)
+
+    @cached_property
     def takes_sets(self) -> bool:
         """Whether the type hints of the arguments have a set."""
         return _has_set(self.schema)
@@ -177,7 +189,7 @@ class HandlerSignature:
         return self._result.__pydantic_core_schema__
 
     def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Arguments:
-        """The payload for these arguments: a JSON object. Defaults are left out; the worker fills them in.
+        """The payload for these arguments: a JSON object. The worker fills in those that are not given.
 
         Raises:
             TypeError: an argument is missing or unknown.
@@ -205,26 +217,68 @@ class HandlerSignature:
             if (loss := misread(given[self._names[field]], value)) is not None:
                 raise self._refusal(self._names[field], loss.reason)
 
-        def checked_dump(options: Mapping[str, Any]) -> JsonBytes:
+        def rewound() -> BaseModel:
             for field in iterators:  # each dump uses them up
                 setattr(model, field, iter(sent[field]))
-            dumped, payload = self._dump(model, options)
-            self._check_arrival(sent, dumped, payload)
-            return payload
+            return model
 
-        unset = unset_fields({name: sent[name] for name in sent if self._checks[name] is Check.ROUND_TRIP})
         refusals: list[InvalidArguments] = []
         for options in _DUMPS:
             try:
-                complete = checked_dump(options)
+                dumped, complete = self._checked_dump(rewound(), sent, options)
             except InvalidArguments as refusal:
                 refusals.append(refusal)
                 continue
-            if unset:
-                with suppress(InvalidArguments):  # a validator or a union may need the fields
-                    return checked_dump({**options, "exclude": unset}), complete
-            return complete, complete
+            return self._with_unset_fields(rewound, sent, options, dumped, complete), complete
         raise refusals[1]  # the refusal of the dump that is meant for a round trip
+
+    def _checked_dump(
+        self, model: BaseModel, sent: Mapping[str, object], options: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], JsonBytes]:
+        """As `_dump`, for a payload that gives what was sent."""
+        dumped, payload = self._dump(model, options)
+        self._check_arrival(sent, dumped, payload)
+        return dumped, payload
+
+    def _with_unset_fields(
+        self,
+        model: Callable[[], BaseModel],
+        sent: Mapping[str, object],
+        options: Mapping[str, Any],
+        dumped: dict[str, Any],
+        payload: JsonBytes,
+    ) -> JsonBytes:
+        """The payload with the member for unset fields. `dumped` and `payload` are checked, and lack it."""
+        values = {field: sent[field] for field in sent if self._checks[field] is Check.ROUND_TRIP}
+        unset, omitted = unset_fields(values)
+        if not unset:
+            return payload
+        complete = dumped
+        if type(payload) is WithSecrets or options.get("exclude_unset"):
+            try:
+                complete = self._by_name(model(), "json", {"by_alias": options["by_alias"], **ALL_FIELDS})
+            except TypeError, ValueError, RuntimeError:  # a serializer fails at a default
+                return payload
+        if omitted:
+            try:
+                dumped, payload = self._checked_dump(model(), sent, {**options, "exclude": omitted})
+            except InvalidArguments:  # a validator or a union may need the fields
+                omitted = {}
+        if omitted == unset:
+            return self._marked(with_unset_fields(dumped, dumped, complete), payload)
+        with suppress(InvalidArguments):
+            given, _ = self._dump(model(), {**options, "exclude": unset})
+            marked = self._marked(with_unset_fields(dumped, given, complete), payload)
+            self._check_arrival(sent, dumped, marked)
+            return marked
+        return payload
+
+    def _marked(self, arguments: dict[str, Any], plain: JsonBytes) -> JsonBytes:
+        """The JSON of arguments with unset fields. It has the secrets of `plain`, and no others."""
+        if self._keeps_extra_fields:
+            # The last release would give the handler the member as an extra field. It refuses this payload.
+            arguments = {**arguments, UNSET_FIELDS: {}}
+        return type(plain)(json_of(arguments))
 
     def _items(self, field: str, iterator: Iterator[object]) -> list[object]:
         try:
@@ -237,6 +291,9 @@ class HandlerSignature:
         try:
             dumped = self._by_name(model, "json", options)
             payload = from_json_types(dumped)
+            if has_unset_fields(payload):
+                name = next(name for name, value in dumped.items() if has_unset_fields(from_python(value)))
+                raise self._refusal(name, _RESERVED_KEY)
             if self._is_encrypted and payload.count(MASK.encode()):
                 whole = revealed(self._by_name(model, "python", options), dumped)
                 if whole != dumped:
@@ -258,6 +315,11 @@ class HandlerSignature:
 
     def _read(self, payload: bytes) -> BaseModel:
         """The arguments in a payload. Raises `ValidationError`."""
+        if has_unset_fields(payload):
+            return self._reader.read(payload, self._parse)
+        return self._parse(payload)
+
+    def _parse(self, payload: bytes) -> BaseModel:
         if self._is_encrypted and BASE64_PATHS.encode() in payload and (arguments := with_bytes(payload)):
             return self._model.model_validate(arguments, strict=False)
         return self._model.model_validate_json(payload)
@@ -438,6 +500,13 @@ def _has_set(schema: object) -> bool:
     if isinstance(schema, dict):
         return schema.get("type") in ("set", "frozenset") or any(map(_has_set, schema.values()))
     return isinstance(schema, list | tuple) and any(map(_has_set, schema))
+
+
+def _allows_extra_fields(schema: object) -> bool:
+    if isinstance(schema, dict):
+        is_open = schema.get("extra_fields_behavior") == "allow"
+        return is_open or any(map(_allows_extra_fields, schema.values()))
+    return isinstance(schema, list | tuple) and any(map(_allows_extra_fields, schema))
 
 
 def _model(

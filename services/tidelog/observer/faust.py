@@ -14,6 +14,7 @@ from tidelog.log.kafka.options import DEFAULT_REPLICATION, IDLE_MS, KAFKA_SCHEME
 from tidelog.log.kafka.tls import reloading_context
 from tidelog.log.kafka.tokens import tokens_for
 from tidelog.log.kafka.versions import check_aiokafka
+from tidelog.values.rows import completed
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 from tidelog_events.wire import plain
@@ -49,7 +50,7 @@ class TransitionCodec(Codec):
         except (Undecodable, UnknownVersion) as error:
             logger.warning("Skipped a record of the transitions: %s", error)
             return None
-        return None if event is None else plain(event)
+        return None if event is None else completed(plain(event))
 
     def _dumps(self, s: object) -> bytes:
         raise TypeError(f"only engines write transitions, so the {type(s).__name__} was not written")

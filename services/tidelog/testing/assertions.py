@@ -9,11 +9,12 @@ from tidelog.testing.engine import Ledger
 from tidelog.values.codec import ValueCodec
 from tidelog.values.rows import StructT
 from tidelog_events.instants import format_instant
-from tidelog_events.jsontext import Json, loads
+from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.spellings import parse_state
 from tidelog_events.states import JobState
 from tidelog_events.transitions import DeadLettered, Enqueued, JobTransition, RetryScheduled
+from tidelog_events.unset_fields import load_complete
 from tidelog_events.wire import plain
 
 _MAX_LINES = 20
@@ -125,7 +126,7 @@ class Assertions(ABC):
             for event in self._ledger.enqueued()
             if wire_name in (None, event.wire_name)
             and queue in (None, event.queue)
-            and (payload is None or _contains(loads(self._readable(event).payload), payload))
+            and (payload is None or _contains(load_complete(self._readable(event).payload), payload))
         ]
 
     def _all_enqueued(self, wire_name: str | None) -> str:

@@ -25,6 +25,7 @@ from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import JobSignal
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepValue
+from tidelog_events.unset_fields import complete_text, has_unset_fields
 from tidelog_events.wire import Message
 from tidelog_projections.read.diagnostics import LastError
 from tidelog_projections.read.queries import TransitionRow
@@ -81,6 +82,15 @@ class _Guard(NamedTuple):
 
     def __repr__(self) -> str:
         return "<encrypted>" if isinstance(self.error, Undecryptable) else "<large value>"
+
+
+def completed(row: StructT) -> StructT:
+    """The row for a reader without types: its values have the unset fields of models among the others."""
+    changes = {}
+    for name in fields_of(type(row)):
+        if isinstance(value := getattr(row, name), bytes) and has_unset_fields(value):
+            changes[name] = complete_text(value)
+    return copy_as(type(row), row, changes) if changes else row
 
 
 def raise_error(error: ValueUnreadable | StoreUnavailable) -> NoReturn:

@@ -22,6 +22,7 @@ from tidelog.topics.source_record import StoredRecord
 from tidelog.values.typed.hints import UnfitValue
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import CALL_TRIES, CANCEL_MARKS, StepKind, StepValue, is_failure_record
+from tidelog_events.unset_fields import UNSET_FIELDS
 
 _ERROR_TYPES: Final = frozenset(get_args(ErrorType))
 _CONVERTERS: Final = ("function-before", "function-wrap")
@@ -59,7 +60,7 @@ class Decoder:
         self._calls, self._has_all_calls = step_calls(definition)
         schemas = [definition.signature.schema, *(c.returns.schema for c in self._calls if c.returns)]
         nodes = list(_nodes(schemas))
-        self.names = {name for node in nodes for name in _names(node)}
+        self.names = {UNSET_FIELDS, *(name for node in nodes for name in _names(node))}
         if definition.task_signature is not None:
             self.names |= set(definition.task_signature.parameters)
         self.has_source = definition.source is not None

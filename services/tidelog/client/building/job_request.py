@@ -45,8 +45,8 @@ class JobRequest(Generic[R_co]):
         store_settings: says whether the payload may be large, and where the outbox stores it.
         enqueue_hooks: the hooks of the handler's application, which the outbox runs. None if the job
             belongs to no application, as a copy does.
-        complete_payload: the payload with the unset fields of its models, if it has any. The stored digest
-            of a call covers these fields.
+        complete_payload: the payload with the unset fields of its models in their own places, if it has any.
+            The stored digest of a call covers this form.
         options: the priority, keys and tags that its type declares, in the form of commands.
     """
 

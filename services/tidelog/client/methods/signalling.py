@@ -97,7 +97,7 @@ class SignalMethods(ClientBase):
         timeout = in_seconds(timeout)
         command = check_command(SignalJob, job_id=job_id, name=name, actor=actor, command_id=command_id)
         try:
-            text = value_type(Any).encode(payload)
+            text = value_type(Any).encode_for_any_type(payload)
         except UnfitValue as error:
             raise InvalidCommand("payload", f"payload {error}") from None
         place = Place(f"signal:{name}", queue_of(command.job_id))

@@ -14,6 +14,7 @@ from tidelog.client.lists.payload_search import unescape
 from tidelog.util.formatting import byte_size, escape
 from tidelog.values.envelope import Envelope
 from tidelog.values.reference import Reference
+from tidelog_events.unset_fields import complete_text
 
 _MAX_CHARS: Final = 160
 _TOKEN: Final = re.compile(r'"((?:[^"\\]|\\.)*+)"?(\s*:\s*)?|\s*(,)\s*|\s+')
@@ -37,7 +38,7 @@ def shorten(payload: bytes) -> ShortArguments:
         return ShortArguments("", is_encrypted=True)
     if (reference := Reference.parse(payload)) is not None:
         return ShortArguments(f"({byte_size(reference.size)} in the store)")
-    whole = payload.decode().strip()
+    whole = complete_text(payload).decode().strip()
     whole = "" if whole == "null" else whole[1:-1] if whole.startswith("{") else whole
     start = whole[: 8 * _MAX_CHARS]  # an escape has six characters
     text = escape(unescape(_TOKEN.sub(_short_token, start)))

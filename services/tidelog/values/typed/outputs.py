@@ -6,8 +6,8 @@ from typing import Any
 
 from tidelog.values.errors import ValueUnreadable
 from tidelog.values.typed.hints import UnfitValue, value_type
-from tidelog.values.typed.unions import fits_several_classes
-from tidelog_events.jsontext import loads
+from tidelog.values.typed.unions import AMBIGUOUS, is_ambiguous
+from tidelog_events.unset_fields import load_complete
 
 
 class OutputType:
@@ -34,13 +34,12 @@ class OutputType:
         """Workers write the names of fields, but aliases for a sink or for `ctx.call`. Both are accepted."""
         if self._type.hint is Any:
             return self._type.decode(text)
-        if self._type.may_confuse_classes and fits_several_classes(self._type.hint, loads(text)):
-            raise UnfitValue(
-                "fits several classes of a union. Give each class a Literal field, and name dict last"
-            )
+        if is_ambiguous(self._type, text):
+            raise UnfitValue(AMBIGUOUS)
+        stored = load_complete(text)
         for naming in ({}, {"by_alias": True}):
             # The check gets a value of its own, since a dump uses up iterators.
-            agrees = _agrees(loads(text), self._type.dump(self._type.decode(text, by_name=True), **naming))
+            agrees = _agrees(stored, self._type.dump(self._type.decode(text, by_name=True), **naming))
             if agrees:
                 return self._type.decode(text, by_name=True)
             if agrees is not None:

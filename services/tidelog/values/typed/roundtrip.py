@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, ValidationError
 
+MASK: Final = "**********"
+"""What pydantic writes in place of a secret."""
 NOT_ENCRYPTED: Final = (
     "is a secret, and the log is not encrypted. Pass its name or id, and look it up where it is needed"
 )
@@ -64,16 +66,18 @@ def difference(sent: Any, received: Any) -> Loss | None:
 
 def _difference_of_models(sent: Any, fields: Mapping[str, Any], received: Any) -> Loss | None:
     """`sent` is a model or a dataclass with these fields."""
-    if _class_of(sent) is not _class_of(received):
+    if type(sent) is not type(received) and _class_of(sent) is not _class_of(received):
         return _other_type(sent, received)
+    if loss := _difference_of_fields(fields, _fields(received) or {}):
+        return loss
     # Compared on their own, because an extra field may have the name of a declared one.
     extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, received)]
-    return _difference_of_fields(fields, _fields(received) or {}) or _difference_of_fields(*extras)
+    return _difference_of_fields(*extras) if any(extras) else None
 
 
 def _difference_of_fields(sent: Mapping[str, Any], received: Mapping[str, Any]) -> Loss | None:
-    if odd := sent.keys() ^ received.keys():
-        return Loss(f".{min(odd)}", _CHANGED)
+    if sent.keys() != received.keys():
+        return Loss(f".{min(sent.keys() ^ received.keys())}", _CHANGED)
     for name, value in sent.items():
         if loss := difference(value, received[name]):
             return loss.within(f".{name}")
@@ -137,6 +141,8 @@ def _other_type(sent: object, received: object) -> Loss:
 
 def omission(value: Any, dumped: Any) -> Loss | None:
     """The first place where the JSON of an output lacks something. Its readers get JSON, not the types."""
+    if type(value) is not float and type(value) in _SCALARS:
+        return None
     if isinstance(value, _SECRETS):
         return _SECRET if value.get_secret_value() and dumped == str(value) else None
     if isinstance(value, float):
@@ -231,8 +237,11 @@ def first_error(error: ValidationError) -> str:
 def _fields(value: Any) -> dict[str, Any] | None:
     """The fields of a model or dataclass, without private attributes. None for other values."""
     if isinstance(value, BaseModel):
-        names = type(value).model_fields
-        return (value.model_extra or {}) | {name: item for name, item in vars(value).items() if name in names}
+        names = value.__pydantic_fields__
+        fields = vars(value)
+        if not fields.keys() <= names.keys():  # it has cached properties
+            fields = {name: item for name, item in fields.items() if name in names}
+        return extra | fields if (extra := value.__pydantic_extra__) else fields
     if dataclasses.is_dataclass(type(value)):
         kept = [field.name for field in dataclasses.fields(value) if field.init or field.compare]
         return {name: getattr(value, name) for name in kept if hasattr(value, name)}

@@ -1,13 +1,15 @@
-"""Finds a union whose class the JSON of an output leaves open, at any depth of the output's type."""
+"""Finds a union whose member the JSON of an output or a signal leaves open, at any depth of its type."""
 
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import lru_cache
 from itertools import repeat
+from types import NoneType
 from typing import (
     Annotated,
     Any,
+    Final,
     Literal,
     NamedTuple,
     NotRequired,
@@ -22,8 +24,17 @@ from typing import (
 from pydantic import BaseModel, RootModel, Tag
 
 from tidelog.util.annotations import HINT_ERRORS, class_of, without_alias
-from tidelog.values.typed.hints import value_type
+from tidelog.values.typed.hints import ValueType, value_type
+from tidelog.values.typed.roundtrip import difference
 from tidelog_events.jsontext import from_python
+from tidelog_events.unset_fields import load_complete
+
+AMBIGUOUS: Final = (
+    "fits several classes of a union. Give each class a Literal field, name dict last, and do not pair str "
+    "with a type that is written as a string"
+)
+"""It continues "the value"."""
+_JSON_SCALARS: Final = (str, int, float, bool, NoneType)
 
 
 class _MemberReading(NamedTuple):
@@ -34,13 +45,15 @@ class _MemberReading(NamedTuple):
     dumps: list[object]
 
 
-def fits_several_classes(hint: Any, stored: object) -> bool:
-    """Whether the handler may have returned another class than pydantic makes of any part of this JSON."""
-    pending = [(hint, stored)]
+def is_ambiguous(expected: ValueType, text: bytes) -> bool:
+    """Whether the writer may have had another type than pydantic makes of any part of this JSON."""
+    if not expected.may_be_ambiguous:
+        return False
+    pending: list[tuple[Any, object]] = [(expected.hint, load_complete(text))]
     seen: dict[tuple[int, int], Any] = {}  # it keeps each hint alive, so that no id is used twice
     while pending:
         hint, stored = pending.pop()
-        if not isinstance(stored, dict | list) or (id(hint), id(stored)) in seen:
+        if stored is None or hint in _JSON_SCALARS or (id(hint), id(stored)) in seen:
             continue
         seen[id(hint), id(stored)] = hint
         hint = without_alias(hint)
@@ -56,7 +69,10 @@ def fits_several_classes(hint: Any, stored: object) -> bool:
 
 
 def _possible_members(members: tuple[Any, ...], stored: object) -> list[Any] | None:
-    """The members of a union that may have written the JSON. None if their classes differ."""
+    """The members of a union that may have written the JSON. None if their values differ."""
+    members = tuple(member for member in members if member is not NoneType)
+    if len(members) == 1 or all(member in _JSON_SCALARS for member in members):
+        return list(members)
     readings = _readings(members, stored)
     has_discriminator = any(isinstance(each, Tag) for member in members for each in get_args(member))
     if len(readings) > 1 and not has_discriminator:
@@ -91,19 +107,24 @@ def _choice(readings: list[_MemberReading], stored: object) -> _MemberReading:
 
 
 def _is_rival(other: _MemberReading, chosen: _MemberReading, stored: object) -> bool:
-    """Whether a value of other classes would have been written as the chosen one is."""
+    """Whether a value of another type would have been written as the chosen one is."""
+    if not any(dump in chosen.dumps for dump in other.dumps):
+        return False
+    if not _classes(other.value) and not _classes(chosen.value):
+        # A tuple may arrive as a list, so a difference in one direction does not count.
+        return bool(difference(other.value, chosen.value) and difference(chosen.value, other.value))
     if _classes(other.value) == _classes(chosen.value):
         return False
-    if not _classes(other.value) and _has_tag(chosen.value, stored):
-        return False
-    return any(dump in chosen.dumps for dump in other.dumps)
+    return bool(_classes(other.value)) or not _has_tag(chosen.value, stored)
 
 
-def _parts(hint: Any, stored: dict[str, Any] | list[Any]) -> Iterable[tuple[Any, object]]:
+def _parts(hint: Any, stored: object) -> Iterable[tuple[Any, object]]:
     """The hint and the JSON of each field or item."""
     cls, arguments = class_of(hint), get_args(hint)
     if isinstance(cls, type) and issubclass(cls, RootModel):
         return [(cls.model_fields["root"].annotation, stored)]
+    if not isinstance(stored, dict | list):
+        return ()
     fields = _field_hints(cls)
     if isinstance(stored, dict) and fields:
         given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))

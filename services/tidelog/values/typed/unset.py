@@ -1,69 +1,251 @@
-"""Finds the fields of models that were never set, so that they arrive unset too.
+"""Stores the unset fields of models with their values, and restores them as unset (ADR 26).
 
 A partial update applies `model_dump(exclude_unset=True)`, and would otherwise reset every other field.
-pydantic's own `exclude_unset` leaves out too much: the reader would call a factory such as `uuid4` again,
-miss what was appended to a default list, and lack the `Literal` that tells the classes of a union apart.
+pydantic's own `exclude_unset` leaves out too much: a value from a factory such as `uuid4`, what was appended
+to a default list, and the `Literal` that tells the classes of a union apart. These count as set.
 """
 
 import dataclasses
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, Literal, cast, get_args, get_origin
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, get_args
 
 from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
 
-from tidelog.values.typed.roundtrip import difference
+from tidelog.values.typed.roundtrip import MASK, difference
+from tidelog_events.jsontext import Json, JsonBytes, NotStorable, dumps, from_python, loads
+from tidelog_events.unset_fields import UNSET_FIELDS, JsonPath, load_complete, take_unset_fields
+
+T = TypeVar("T")
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple)
+_LITERAL: Final[object] = type(Literal[0])
+_ABSENT: Final = object()
+
+ALL_FIELDS: Final[Mapping[str, Any]] = {"round_trip": True, "fallback": lambda _: MASK}
+"""The options of a dump that has the unset fields too. It masks a sentinel as it masks a secret."""
+
+Exclude: TypeAlias = dict[Any, Any]
+"""The parts that a dump leaves out, as pydantic takes them."""
 
 
-def has_defaults(schema: object) -> bool:
-    """Whether a core schema has a field with a default. Only the values of such a type need a search."""
-    if isinstance(schema, dict):
-        return schema.get("type") == "default" or any(map(has_defaults, schema.values()))
-    return isinstance(schema, list | tuple) and any(map(has_defaults, schema))
+def unset_fields(value: object, *, omits_only_empty: bool = False) -> tuple[Exclude, Exclude]:
+    """The unset fields of the models in a value, and those of them that stand only in the member.
+
+    The last release takes a field in its own place for set, and gives any other its default. So a field is
+    omitted from its place if it equals its default. With `omits_only_empty`, it must also be None or empty.
+    """
+    items: Iterable[tuple[Any, object]]
+    declared: Mapping[str, FieldInfo] = {}
+    given: Container[str] = ()
+    if isinstance(value, BaseModel):
+        if value.__pydantic_root_model__:
+            return unset_fields(cast("RootModel[Any]", value).root, omits_only_empty=omits_only_empty)
+        items, declared, given = vars(value).items(), value.__pydantic_fields__, value.__pydantic_fields_set__
+    else:
+        items = _items_of(value)
+    unset: Exclude = {}
+    omitted: Exclude = {}
+    for key, item in items:
+        if key in declared and key not in given and not _is_tag(field := declared[key]):
+            if _is_default(field, item):
+                unset[key] = True
+                if not omits_only_empty or item is None or _is_empty(item):
+                    omitted[key] = True
+                    continue
+            elif field.default_factory is None and type(item).__hash__ is not None:
+                unset[key] = True  # nobody has changed it in place, so it is the default of an earlier deploy
+        if type(item) not in _SCALARS:
+            unset_within, omitted_within = unset_fields(item, omits_only_empty=omits_only_empty)
+            if unset_within:
+                unset.setdefault(key, unset_within)
+            if omitted_within:
+                omitted[key] = omitted_within
+    return unset, omitted
 
 
-def unset_fields(value: object, *, only_empty: bool = False) -> dict[Any, Any]:
-    """The `exclude` of a dump without the unset fields that a reader restores from their defaults.
+def _items_of(value: object) -> Iterable[tuple[Any, object]]:
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    if isinstance(value, dict | Mapping):
+        return value.items()
+    if dataclasses.is_dataclass(value):
+        return ((field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value))
+    return ()
 
-    A value that is replayed must not follow a default that a deploy changes. With `only_empty`, it therefore
-    keeps all fields but those that are None or an empty collection.
+
+def _is_default(field: FieldInfo, value: object) -> bool:
+    """Whether a reader with the same code gets this value if the JSON lacks the field."""
+    if field.default_factory is None:
+        return value is field.default or difference(field.default, value) is None
+    if isinstance(value, BaseModel) and cast("object", field.default_factory) is type(value):
+        _, omitted = unset_fields(value)
+        return omitted == dict.fromkeys(value.__pydantic_fields__, True)
+    return _is_empty(value)  # in place of None, a factory such as `current_user` may give a value
+
+
+def _is_empty(value: object) -> bool:
+    return isinstance(value, _COLLECTIONS) and not value
+
+
+def _is_tag(field: FieldInfo) -> bool:
+    hint: object = field.annotation
+    return type(hint) is _LITERAL and len(get_args(hint)) == 1
+
+
+def with_unset_fields(stored: Any, given: Any, complete: Any) -> Any:
+    """A dump whose objects have the member for their unset fields. The arguments are dumps of one value.
+
+    Args:
+        stored: the dump that gets the members. It lacks the omitted fields, and must give the value.
+        given: the dump without the unset fields.
+        complete: the dump with `ALL_FIELDS`.
+    """
+    kind = type(complete)
+    if type(stored) is not kind or type(given) is not kind or given == complete:
+        return stored
+    if kind is list and len(stored) == len(given) == len(complete):
+        return list(map(with_unset_fields, stored, given, complete, strict=True))
+    if kind is not dict:
+        return stored
+    marked = dict(stored)
+    unset = {}
+    for key, item in complete.items():
+        if key not in given and _can_store(item):
+            unset[key] = item
+        if key in stored and type(item) not in _SCALARS:
+            marked[key] = with_unset_fields(stored[key], given.get(key, stored[key]), item)
+    if unset:
+        marked[UNSET_FIELDS] = unset
+    return marked
+
+
+def json_of(dumped: Json) -> JsonBytes:
+    """Write a dump whose parts are known to be storable. That is faster than `from_python`."""
+    try:
+        return dumps(dumped)
+    except TypeError:  # a subclass of a type of JSON
+        return from_python(dumped)
+
+
+def _can_store(default: Json) -> bool:
+    """JSON cannot hold some defaults, such as infinity, and must not hold a secret."""
+    if default is None or type(default) in (str, int, bool):
+        return default != MASK
+    try:
+        return not default or MASK not in from_python(default).decode()
+    except NotStorable:
+        return False
+
+
+class _UnsetField(NamedTuple):
+    """A stored unset field. `path` leads to its object, which is `parent`."""
+
+    path: JsonPath
+    parent: dict[str, Json]
+    name: str
+    value: Json
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class UnsetReader(Generic[T]):
+    """Reads stored JSON as a type. Its unset fields get their stored values, and are unset again.
+
+    Validators see the fields that the writer's validators saw, and defaults need not be valid input. So the
+    JSON is validated without its unset fields, and gets only those for which the type has another default.
+
+    Attributes:
+        dump: writes a value by its aliases, with `ALL_FIELDS`.
+        has_iterators: whether a value may have iterators, which a dump uses up.
     """
 
-    def within(items: Iterable[tuple[Any, object]]) -> dict[Any, Any]:
-        nested = ((key, item) for key, item in items if type(item) not in _SCALARS)
-        return {key: found for key, item in nested if (found := unset_fields(item, only_empty=only_empty))}
+    dump: Callable[[T], object]
+    has_iterators: bool
 
-    if isinstance(value, RootModel):
-        return unset_fields(value.root, only_empty=only_empty)
+    def read(self, text: bytes, validate: Callable[[bytes], T]) -> T:
+        """The value in JSON that has unset fields. Raises what `validate` raises."""
+        stored = loads(text)
+        omitted = _omit_unset_fields(stored)
+        added: list[_UnsetField] = []
+        while True:
+            text = dumps(stored)
+            if not omitted:
+                value = validate(text)
+                break
+            changed = omitted
+            with suppress(Exception):  # a field may have lost its default, or a validator may need it
+                value = validate(text)
+                dumped = self.dump(value)
+                changed = [each for each in omitted if _value_in(dumped, each) != each.value]
+            if not changed:
+                value = validate(text) if self.has_iterators else value
+                break
+            # With these fields, a union may choose another class. So the others are compared again.
+            for each in changed:
+                each.parent[each.name] = each.value
+            added += changed
+            omitted = [each for each in omitted if each.name not in each.parent]
+        for each in added:
+            _mark_as_unset(value, each)
+        return value
+
+
+def _omit_unset_fields(stored: Json) -> list[_UnsetField]:
+    """Remove the unset fields from a JSON value, and return them."""
+    omitted = []
+    for path, parent, unset in take_unset_fields(stored):
+        for name, value in unset.items():
+            own = parent.get(name, value)
+            # A field that has another value beside the member was edited, and is therefore set.
+            if own == value or load_complete(dumps(own)) == value:
+                parent.pop(name, None)
+                omitted.append(_UnsetField(path, parent, name, value))
+    return omitted
+
+
+def _value_in(dumped: Any, field: _UnsetField) -> object:
+    try:
+        for key in field.path:
+            dumped = dumped[key]
+        return dumped[field.name]
+    except LookupError, TypeError:
+        return _ABSENT
+
+
+def _mark_as_unset(value: Any, field: _UnsetField) -> None:
+    """A plain `dict` or a dataclass has no unset fields, so it stays as it is."""
+    for key in field.path:
+        value = _part_of(value, key)
+    value = _without_root(value)
     if isinstance(value, BaseModel):
-        fields, given = vars(value), value.model_fields_set
-        unset = {
-            name: True
-            for name, field in type(value).model_fields.items()
-            if name not in given
-            and name in fields
-            and _is_restored(field, fields[name], only_empty=only_empty)
-        }
-        return within((name, item) for name, item in fields.items() if name not in unset) | unset
-    if isinstance(value, Mapping):
-        return within(value.items())
-    if isinstance(value, list | tuple):
-        return within(enumerate(value))
-    if dataclasses.is_dataclass(value):
-        return within((field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value))
-    return {}
+        value.__pydantic_fields_set__.discard(_attribute_for(value, field.name))
 
 
-def _is_restored(field: FieldInfo, value: object, *, only_empty: bool) -> bool:
-    is_empty = value is None or (isinstance(value, _COLLECTIONS) and not value)
-    if only_empty and not is_empty:
-        return False
-    if field.default_factory is None:
-        is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
-        return not is_tag and difference(field.default, value) is None
-    if isinstance(value, BaseModel) and cast("object", field.default_factory) is type(value):
-        return unset_fields(value) == dict.fromkeys(type(value).model_fields, True)
-    return is_empty and value is not None  # a factory such as `current_user` may give the reader a value
+def _part_of(value: Any, key: str | int) -> object:
+    """What a key of the JSON has become in the value. None if a validator has changed the shape."""
+    value = _without_root(value)
+    if isinstance(key, int):
+        return value[key] if isinstance(value, Sequence) and key < len(value) else None
+    if not isinstance(value, Mapping):
+        return getattr(value, _attribute_for(value, key), None)
+    if key in value:
+        return value[key]
+    names = to_jsonable_python(dict.fromkeys(value), serialize_unknown=True)  # keys such as numbers
+    return dict(zip(names, value.values(), strict=False)).get(key)
+
+
+def _without_root(value: Any) -> Any:
+    while isinstance(value, RootModel):
+        value = value.root
+    return value
+
+
+def _attribute_for(value: object, key: str) -> str:
+    """The name of the field that a model or a dataclass writes under this key."""
+    fields: Mapping[str, FieldInfo] = getattr(value, "__pydantic_fields__", {})
+    return next(
+        (name for name, field in fields.items() if key in (field.serialization_alias, field.alias)), key
+    )

@@ -31,6 +31,7 @@ from tidelog_events.transitions import (
     Succeeded,
     Transition,
 )
+from tidelog_events.unset_fields import complete_text
 
 _logger: Final = logging.getLogger("tidelog.observer")
 
@@ -126,7 +127,8 @@ class SinkOutputs:
         if not isinstance(event, Succeeded) or (event.output == NULL and sink.records is None):
             return []
         try:
-            output = self._aliases.apply(bytes((await self._codec.decode_or_guard(event)).output))
+            decoded = await self._codec.decode_or_guard(event)
+            output = self._aliases.apply(bytes(complete_text(decoded.output)))
         except DataKeyErased:
             _logger.warning("The output of %s was erased, so %s does not get it.", event.job_id, sink.topic)
             return []
