@@ -175,3 +175,4 @@ nav:
       - adr/0024-the-log-confirms.md
       - adr/0025-a-queue-has-its-own-retention.md
       - adr/0026-unset-fields-are-stored-in-the-value.md
+      - adr/0027-what-was-sent-first-is-decided-first.md

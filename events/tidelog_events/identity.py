@@ -109,6 +109,7 @@ def has_time(key: str) -> bool:
     return is_generated(key) and not key.startswith(_TIMELESS)
 
 
+_UUID7: Final = re.compile(r"[0-9a-f]{12}7[0-9a-f]{3}[89ab][0-9a-f]{15}")
 OF_SOURCE: Final = re.compile(r":\d+:\d+:[0-9a-f]{16}$")
 """Finds the partition, the offset and the digest with which the id of a source's job ends."""
 
@@ -119,6 +120,11 @@ def is_generated(key: str) -> bool:
     About one in a million other UUIDs is a false positive.
     """
     return len(key) == _UUID_DIGITS and key == _with_check(key[:12], key[16:30])
+
+
+def is_uuid7(key: str) -> bool:
+    """Whether a key is a UUIDv7 in hexadecimal digits, whoever has made it."""
+    return _UUID7.fullmatch(key) is not None
 
 
 def key_age(job_id: str, now: float) -> float:

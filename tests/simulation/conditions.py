@@ -25,6 +25,8 @@ class Fault(StrEnum):
     LOST_REPLIES = "lost replies"
     REPEATED_REPLIES = "repeated replies"
     DELAYED_REPLIES = "delayed replies"
+    DELAYED_MESSAGES = "delayed messages"
+    """A transaction stays open in each partition of `links`, and holds back the messages behind it."""
     LOG_AWAY = "log away"
     """Requests are refused."""
     LOG_SILENT = "log silent"

@@ -9,7 +9,7 @@ from tests.simulation.plan import WEEK
 from tests.simulation.scheduler import Fuse
 
 from tidelog.core.changelog import positions_in
-from tidelog.log.port import Isolation, TopicPartition
+from tidelog.log.port import Isolation, NewRecord, TopicPartition
 
 _REBALANCES = 6
 
@@ -37,10 +37,8 @@ async def inject(installation, injection):
             installation.hosts[host].clock_offset = seconds
         case Fault.REBALANCES:
             _rebalance_often(installation, seconds)
-        case Fault.ENGINES_AWAY:
-            kill_engines(installation, seconds)
-        case Fault.FLOOD:
-            flood(installation, seconds)
+        case _ if fault in _DELAYS:
+            _DELAYS[fault](installation, seconds)
         case Fault.COMMANDS_EXPIRE:
             _freeze_engines_and_expire_commands(installation, seconds)
         case Fault.IDLE:
@@ -84,6 +82,17 @@ def flood(installation, seconds):
     installation.conditions.occurred.add(Fault.FLOOD)
     for partition in range(installation.setup.partitions):
         installation.network.flood(TopicPartition(TOPICS.commands, partition), seconds)
+
+
+def delay_messages(installation, seconds):
+    installation.conditions.occurred.add(Fault.DELAYED_MESSAGES)
+    store, name = installation.network.store, f"frozen-{installation.rng.random()}"
+    records = [NewRecord(TOPICS.links, number, None, b"") for number in range(installation.setup.partitions)]
+    transaction = store.begin(records, (name, store.open_writer(name)))
+    installation.loop.call_later(seconds, store.write_markers, transaction)
+
+
+_DELAYS = {Fault.ENGINES_AWAY: kill_engines, Fault.FLOOD: flood, Fault.DELAYED_MESSAGES: delay_messages}
 
 
 def _crash(installation, host, seconds, fault_of_store=None):

@@ -18,6 +18,7 @@ from tests.simulation.ahead import RecordsAhead
 from tests.simulation.calls import CallMessages
 from tests.simulation.extra_jobs import ExtraJobChecks
 from tests.simulation.machine import EPOCH
+from tests.simulation.order import SendOrder
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_programmed
 from tests.simulation.sagas import features_of
@@ -61,6 +62,8 @@ class Invariant(StrEnum):
     """A restored state goes on as the one that has written it would: with the same events and replies."""
     PROMISES = "promises"
     """The log has what senders were promised: the order of a call, cursors, and signals during a takeover."""
+    ORDER = "order"
+    """What was sent first is decided first, whether it is a command or comes from another partition."""
     CALLS = "calls"
     """A caller gets the end of each child. A child is cancelled if, and only if, its caller gives it up."""
     REPLAY = "replay"
@@ -173,6 +176,7 @@ class Ledger:
         self._now = now
         self._claimed_at, self._leases = {}, {}
         self.call_order, self.cursors = CallOrder(), Cursors()
+        self.order = SendOrder()
         self.handlers, self._observers = _Journal(self.extra_jobs.handler_wrote), _Journal()
         self.audit = Audit(
             partitions,
@@ -212,7 +216,7 @@ class Ledger:
             topics.transitions: self._take_event,
             topics.state: self._take_entry,
             topics.observer_dead_letters: self._take_letter,
-            topics.links: lambda _: None,
+            topics.links: self.order.linked,
             topics.rejects: self._take_reject,
         }
 
@@ -242,6 +246,7 @@ class Ledger:
     def take(self, records):
         """The log has committed these records."""
         self.digest.update(msgspec.msgpack.encode(records))
+        self.order.appended()
         for record in records:
             self._takers[record.topic](record)
         self.report(Invariant.CALLS, *self.calls.check_delivered())
@@ -288,6 +293,7 @@ class Ledger:
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
             self.ahead.sent(command)
+            self.order.sent(command)
             self.extra_jobs.sent(command)
             if command["type"] == "claim":
                 self._claimed_at.setdefault(command["command_id"], self._now())
@@ -303,6 +309,7 @@ class Ledger:
 
     def _take_replies(self, record):
         for reply in map(orjson.loads, values_in(record.value)):
+            self.order.replied(reply)
             if reply["type"] == "hello":
                 self.folds[reply["partition"]].taken_over(reply["position"])
             elif reply["type"] not in ("claim", "watch_job", "expire_worker", "cancel_requested"):
@@ -318,6 +325,8 @@ class Ledger:
             self.occurred["changes of state"].add(f"{job and job.record.state} to {event.state}")
         if isinstance(event, StepRecorded):
             self.occurred["steps"].add(event.kind)
+        elif isinstance(event, Enqueued):
+            self.report(Invariant.ORDER, *self.order.check(event))
         elif isinstance(event, Succeeded):
             self.audit.acknowledged(event.follow_ups)
         elif isinstance(event, Leased):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
+import orjson
 from tests.simulation.jobs import NEVER, durable, handler_of, scripted
 from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.simulation.programs import Programs, Sagas, strict
@@ -30,7 +31,7 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import DeclareLimits, DeclareSchedules
+from tidelog_events.commands import DeclareLimits, DeclareSchedules, WatchJob
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
@@ -137,6 +138,7 @@ class Actor:
         """Send the jobs, atomically or not, until each is accepted or refused."""
         self.ledger.audit.sent(job.job_id for job in jobs)
         self.ledger.call_order.called(jobs)
+        self.ledger.order.called(jobs)
         is_atomic, results = self.rng.random() < 0.4, [None]
         while not all(isinstance(result, str | CommandRefused) for result in results):
             try:
@@ -196,6 +198,21 @@ async def awaited_job(actor):
         return
     if state is not expected_state(job_id):
         actor.ledger.report(Invariant.REPLIES, f"the caller of {job_id} was told that it is {state}")
+
+
+async def later_change(actor):
+    """A queue gets a job before a parent elsewhere runs, and more commands once it has succeeded."""
+    client, parent = actor.client, actor.job(Kind.SPREADING, seconds=0)
+    other = orjson.loads(bytes(parent.command().payload))["other_queue"]
+    earlier, later = (actor.job(Kind.ASYNC, queue=other, order_key="changes") for _ in range(2))
+    actor.ledger.audit.sent([earlier.job_id])
+    with suppress(LogUnavailable, SendUnconfirmed):
+        await client.send(earlier, timeout=_REPLY_SECONDS)
+    await actor.enqueue(parent)
+    with suppress(LogUnavailable, ReplyTimeout):
+        await client.execute(check_command(WatchJob, job_id=parent.job_id), timeout=_REPLY_SECONDS)
+    follow_up = f"{other}/{Kind.ASYNC}.after-{parent.job_id.partition('/')[2]}"
+    await asyncio.gather(insist(client.resume_job, follow_up), actor.enqueue(later))
 
 
 async def family(actor):
@@ -737,7 +754,7 @@ ACTIONS = {
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
         *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga, long_jobs),
         *(short_backlogs, chain, plain_enqueues, debounced_jobs, continuing_line, declare_limits),
-        steered_tenants,
+        *(steered_tenants, later_change),
         *RARE_ACTIONS,
     )
 }

@@ -147,12 +147,13 @@ def plan_of(seed, size=1):
     has nothing but a job that kills its worker, and that job's neighbours. Half of the others get sagas.
     One in eight has many queues, and half of those have no fault. In one of six, long jobs meet engines that
     are away or far behind. One in three ends with work that waits only for the log, and one in 12 has
-    nothing but backlogs and crashes of workers.
+    nothing but backlogs and crashes of workers. Half of the others that have faults and several partitions
+    also delay the messages between them.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    special = (*_STRICT_ACTIONS, *_ACTIONS_AHEAD, "backlog", "killer", "saga", "long_jobs")
+    special = (*_STRICT_ACTIONS, *_ACTIONS_AHEAD, "backlog", "killer", "saga", "long_jobs", "later_change")
     names = [name for name, action in ACTIONS.items() if name not in special and action not in RARE_ACTIONS]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
@@ -164,7 +165,11 @@ def plan_of(seed, size=1):
         Action(rng.choice(times), name, number)
         for number, name in enumerate(rng.choices(names, weights, k=actions * size))
     ]
-    kinds = [fault for fault in Fault if fault not in (*_DELAYS_OF_ENGINES, Fault.COMMANDS_EXPIRE)]
+    kinds = [
+        fault
+        for fault in Fault
+        if fault not in (*_DELAYS_OF_ENGINES, Fault.COMMANDS_EXPIRE, Fault.DELAYED_MESSAGES)
+    ]
     faults = rng.choices(kinds, [_WEIGHTS.get(fault, 1) for fault in kinds], k=rng.randint(1, 5))
     for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
         at = max(rng.choice(times) - rng.choice([0.0, 0.01, rng.random()]), 0.0)
@@ -202,7 +207,10 @@ def plan_of(seed, size=1):
     if rng.random() < 1 / 12:
         setup.decision_bytes = Setup().decision_bytes
         steps = list(_crashes_in_backlogs(rng, setup))
-    return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
+    plan = Plan(seed, setup, steps)
+    steps += _late_messages(rng, plan, rng.choice(times), (actions + 5) * size + 7)
+    steps.sort(key=lambda step: (step.at, isinstance(step, Action)))
+    return plan
 
 
 def _setup(rng):
@@ -310,6 +318,20 @@ def _late_engines(rng, at, number):
         fault = rng.choice(_TROUBLES_OF_LEASES)
         seconds = rng.choice([2.0, 5.0, 13.0])
         yield Injection(round(begin + rng.uniform(0, 8), 2), fault, "worker-0", seconds, rng.randint(1, 20))
+
+
+def _late_messages(rng, plan, at, first):
+    """Meanwhile, commands race with follow-ups. An engine may be replaced while some of them wait."""
+    has_other_faults = not all(step.only_kills_workers for step in plan.injections)
+    if plan.setup.partitions == 1 or not has_other_faults or rng.random() < 0.5:
+        return
+    seconds = rng.choice([0.3, 2.0, 5.0, 13.0])
+    yield Injection(at, Fault.DELAYED_MESSAGES, None, seconds, 0)
+    for number in range(first, first + rng.randint(1, 3)):
+        yield Action(round(max(at + rng.uniform(-0.3, 0.3), 0), 2), "later_change", number)
+    if rng.random() < 0.5:
+        fault = rng.choice([Fault.CRASH, Fault.RESTART, Fault.UNKNOWN_OUTCOME])
+        yield Injection(round(at + rng.uniform(0, seconds), 2), fault, "engine-0", 1.0, rng.randint(1, 40))
 
 
 def _bad_connection(rng, seconds, number):

@@ -34,6 +34,7 @@ from tidelog.log.command_headers import CAN_WAIT
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.copies import CopyKeeper
+from tidelog.roles.engine.inputs import Inputs
 from tidelog.roles.engine.lease_time import LeaseTime
 from tidelog.roles.engine.pipeline import Pipeline
 from tidelog.roles.engine.replica import Replica
@@ -82,7 +83,7 @@ def no_fence(_real, _store, _fence):
     return True
 
 
-@_sabotage(takeover, "Term", {Invariant.AUDIT, Invariant.TAKEOVER})
+@_sabotage(takeover, "Term", {Invariant.AUDIT, Invariant.TAKEOVER, Invariant.ORDER})
 def zombie_may_commit(real, writer, *fields):
     """An engine that was fenced gets a new epoch, and goes on with its state."""
     append, store = writer.append, writer.connection.store
@@ -139,8 +140,26 @@ async def takeover_decides_commands_again(real, log, source, saved, *more):
 
 
 @_sabotage(intake.Intake, "decide_message", {Invariant.REPLIES})
-def link_overtakes_the_enqueue_of_its_parent(real, self, batch, record, now, _commands_end):
-    real(self, batch, record, now, 0)
+async def link_overtakes_the_enqueue_of_its_parent(real, self, batch, record, now, _commands_end):
+    async def no_commands(_):
+        return 0
+
+    await real(self, batch, record, now, no_commands)
+
+
+@_sabotage(Inputs, "must_wait", {Invariant.ORDER})
+async def command_overtakes_a_follow_up(*_):
+    return False
+
+
+@_sabotage(Pipeline, "_place_links", {Invariant.ORDER})
+async def follow_up_overtakes_a_command(*_):
+    pass
+
+
+@_sabotage(takeover, "_next_positions", {Invariant.REPLIES})
+async def takeover_forgets_the_commands_that_have_overtaken(real, *args):
+    return replace(await real(*args), overtaken=None)
 
 
 @_sabotage(RetainedJobs, "is_needed", {Invariant.CONTRACT})
@@ -382,8 +401,8 @@ def slot_is_reused_before_the_log_has_the_outcome(real, extra, key, outcome, now
 
 
 @_sabotage(Pipeline, "_append", {Invariant.EXTRA_JOBS})
-async def pause_is_not_held(real, pipeline, records, _not_before):
-    await real(pipeline, records, -inf)
+async def pause_is_not_held(real, pipeline, records, _not_before, ordered_links):
+    await real(pipeline, records, -inf, ordered_links)
 
 
 @_sabotage(Driver, "take_commands", {Invariant.EXTRA_JOBS})

@@ -113,6 +113,8 @@ class InputPositions:
     Attributes:
         origin: the topics that the offsets belong to. None in Postgres, or if 0.3 or earlier wrote them.
         last_command, last_link: the last record of each input that is completely decided.
+        overtaken: an offset of `commands`, and a place in that record's array. The free commands before it
+            (`core/order.py`) are decided too. None unless they have overtaken one that waits.
     """
 
     commands: int
@@ -121,6 +123,7 @@ class InputPositions:
     origin: Origin | None = None
     last_command: InputMark | None = None
     last_link: InputMark | None = None
+    overtaken: tuple[int, int] | None = None
 
 
 class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
@@ -129,6 +132,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     Attributes:
         sequence, now, next_pending_number, terms: as in `PartitionState`.
         commands, links, decided, origin, last_command, last_link: as in `InputPositions`.
+        overtaken: as in `InputPositions`. A release that drops it decides these commands again.
         zones: the release of the time zone database that the next ticks were computed with.
         first_dirty: the first event that the entries of jobs may lack. None if they lack no event.
     """
@@ -145,12 +149,19 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     origin: Origin | None = None
     last_command: InputMark | None = None
     last_link: InputMark | None = None
+    overtaken: tuple[int, int] | None = msgspec.field(default=None, name="_overtaken")
 
     @property
     def inputs(self) -> InputPositions:
         """What the partition reads next."""
         return InputPositions(
-            self.commands, self.links, self.decided, self.origin, self.last_command, self.last_link
+            self.commands,
+            self.links,
+            self.decided,
+            self.origin,
+            self.last_command,
+            self.last_link,
+            self.overtaken,
         )
 
 
@@ -211,6 +222,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         origin=positions.origin,
         last_command=positions.last_command,
         last_link=positions.last_link,
+        overtaken=positions.overtaken,
     )
     return Change(POSITION_KEY, encode_entry(position))
 
@@ -312,6 +324,7 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
         position = _Position(sequence=Sequence(0), now=Instant(0), commands=0, links=0, next_pending_number=0)
     position.commands, position.links = positions.commands, positions.links
     position.origin, position.last_command, position.last_link = positions.origin, None, None
+    position.overtaken = None
     position.terms = ()  # stores of the old log must not be used with the new one
     return {**entries, **changed, POSITION_KEY: encode_entry(position)}
 

@@ -64,14 +64,16 @@ async def lost_from(
     Raises:
         ForeignState: the input has lost its newest records, and no epoch tells from which offset.
     """
-    read, mark, decided = saved.commands, saved.last_command, saved.decided
+    read, mark = saved.commands, saved.last_command
+    newest, decided = max(saved.overtaken or (0, 0), (read, saved.decided))
     if tp.topic == topics.links:
-        read, mark, decided = saved.links, saved.last_link, 0
+        read, mark = saved.links, saved.last_link
+        newest, decided = read, 0
     epoch = notes.epochs.get(tp.topic)
     end = await log.epoch_end(tp, epoch) if epoch is not None and isinstance(log, EpochLog) else None
     if end is not None:
-        return end if end < read + bool(decided) else None  # a partly decided array was read, too
-    is_lost = read > await log.end_offset(tp, Isolation.UNCOMMITTED)
+        return end if end < newest + bool(decided) else None  # a partly decided array was read, too
+    is_lost = newest > await log.end_offset(tp, Isolation.UNCOMMITTED)
     if mark is not None and not is_lost:
         last = (await newest_records(log, [tp], timeout=LOG_TIMEOUT, before=read)).get(tp)
         is_lost = last is not None and (last.written_at, crc32(last.value or b"")) != mark[:2]

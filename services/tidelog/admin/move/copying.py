@@ -1,11 +1,13 @@
 """Copies partitions from one log to another, and compares what arrived with what was read."""
 
+from array import array
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from tidelog.log.link_headers import after_commands, commands_before
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size
 from tidelog.log.scan import scan
 from tidelog.log.topics import topic_retention
@@ -80,7 +82,12 @@ class PartitionCopy:
 
 
 async def copy_input(
-    source: Log, target: Log, writer: Writer, tp: TopicPartition, saved: int
+    source: Log,
+    target: Log,
+    writer: Writer,
+    tp: TopicPartition,
+    saved: int,
+    change: Callable[[NewRecord], NewRecord] = lambda record: record,
 ) -> tuple[int, int]:
     """Copy what is unread. Returns where it begins in the new log, and where it ends in the old one."""
     end = await source.end_offset(tp)
@@ -88,13 +95,32 @@ async def copy_input(
     original = blake2b()
     async with aclosing(scan(source, tp, end, begin=saved)) as batches:
         async for records, _ in batches:
-            _add(original, records)
-            for chunk in chunks(map(copy_of, records)):
+            copies = [change(copy_of(record)) for record in records]
+            _add(original, copies)
+            for chunk in chunks(copies):
                 await writer.append(chunk, timeout=APPEND_SECONDS)
     copied = await target.end_offset(tp, Isolation.UNCOMMITTED)
     if original.digest() != await _digest(target, tp, begin, copied):
         raise differs(target, tp)
     return begin, end
+
+
+async def link_placer(
+    target: Log, commands: TopicPartition, saved: int, begin: int
+) -> Callable[[NewRecord], NewRecord]:
+    """A function that keeps a link behind the same commands, whose copies have other offsets.
+
+    The commands from the offset `saved` on were copied to `begin`. In Postgres, their offsets had no gaps.
+    """
+    ends = array("q", [0])
+    async for record in records_of(target, commands, begin):
+        ends.append(record.offset + 1)
+
+    def place(link: NewRecord) -> NewRecord:
+        earlier = max(0, commands_before(link.headers) - saved)
+        return after_commands(link, ends[min(earlier, len(ends) - 1)])
+
+    return place
 
 
 async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> AsyncGenerator[Record]:
@@ -138,7 +164,7 @@ async def _digest(log: Log, tp: TopicPartition, begin: int, end: int) -> bytes:
     return digest.digest()
 
 
-def _add(digest: blake2b, records: Iterable[Record]) -> None:
+def _add(digest: blake2b, records: Iterable[Record | NewRecord]) -> None:
     for record in records:
         digest.update(repr((record.key, record.value, record.headers)).encode())
 

@@ -13,7 +13,14 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from tidelog.admin.move.copying import MoveRefused, PartitionCopy, copy_input, create_for_copy, records_of
+from tidelog.admin.move.copying import (
+    MoveRefused,
+    PartitionCopy,
+    copy_input,
+    create_for_copy,
+    link_placer,
+    records_of,
+)
 from tidelog.admin.move.target import CopyTarget, filled
 from tidelog.core.changelog import InputPositions, positions_in, relocate
 from tidelog.inspection.origin import current_origin
@@ -195,8 +202,9 @@ class _Move:
         entries = await newest_values(source, state, await source.end_offset(state))
         saved = positions_in(entries) or InputPositions(0, 0)
         async with self._guard.writer(topics.transactional_id(partition)) as writer:
-            next_link, _ = await copy_input(source, target, writer, links, saved.links)
             next_command, copied_to = await copy_input(source, target, writer, commands, saved.commands)
+            place = await link_placer(target, commands, saved.commands, next_command)
+            next_link, _ = await copy_input(source, target, writer, links, saved.links, place)
             origin = await current_origin(target, topics, await source.partitions(topics.commands))
             end = await target.end_offset(commands, Isolation.UNCOMMITTED)
             entries = relocate(entries, InputPositions(next_command, next_link, origin=origin), end)

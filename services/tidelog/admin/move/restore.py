@@ -26,6 +26,7 @@ from tidelog.inspection.belonging import WATCH_SECONDS, check_no_projector
 from tidelog.inspection.lag import LOG_TIMEOUT, sequence_and_time
 from tidelog.inspection.lost_ends import InputNotes, lost_from
 from tidelog.inspection.origin import current_origin, ids_by_topic, is_replaced
+from tidelog.log.link_headers import after_commands
 from tidelog.log.port import (
     Isolation,
     Log,
@@ -154,7 +155,9 @@ class Restore:
         self.progress("Copying unread commands, dead letters and the offsets of observers")
         async with target.writer(new.client_transactional_id("move")) as writer:
             unread = await _append(writer, self._input(self.old.commands, new.commands, commands))
-            await _append(writer, self._input(self.old.links, new.links, links))
+            # The offsets that links name are those of the lost cluster, so the links go first.
+            unread_links = self._input(self.old.links, new.links, links)
+            await _append(writer, (after_commands(link, 0) async for link in unread_links))
             await _append(writer, self._letters(served, committed))
         for name, each in committed.items():
             starts = {number: _new_offset(cut, each.get(number)) for number, cut in enumerate(served)}

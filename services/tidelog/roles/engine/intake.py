@@ -1,14 +1,17 @@
 """Decides the input of a partition: commands of clients, and messages of other partitions."""
 
 import logging
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
 from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
-from tidelog.core.messages import UnreadableMessage, decode_message
+from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
+from tidelog.core.order import AFTER_MESSAGES, FREE, Turn, turn_of
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, split_command
+from tidelog.log.link_headers import AFTER_COMMANDS_BYTES
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch, Headers
@@ -34,6 +37,17 @@ _IN_LINKS = 1
 def is_message(record: Record) -> bool:
     """Whether a record is a message of another partition, not a command."""
     return MESSAGE in record.headers
+
+
+def read_command(record: Record, value: bytes | None) -> Command | Invalid | NotACommand:
+    """Parse one of the values that `values_in` finds in a record."""
+    try:
+        given = read_object(value)
+        if record.headers:
+            add_new_fields(given, record.headers)
+    except NotACommand as error:
+        return error.with_traceback(None)
+    return parse_command(given)
 
 
 def _single(record: Record, value: bytes | None, index: int | None) -> Record:
@@ -82,36 +96,47 @@ class Intake:
         self._partitions = partitions
         self._key_reminder = Reminder()
 
-    def decide_message(self, batch: CommitBatch, record: Record, now: Instant, commands_end: int) -> None:
+    def turn_of(self, command: Command | Invalid | NotACommand) -> Turn:
+        """What a result of `read_command` waits for."""
+        return FREE if isinstance(command, NotACommand) else turn_of(command, self._state)
+
+    async def decide_message(
+        self,
+        batch: CommitBatch,
+        record: Record,
+        now: Instant,
+        commands_end: Callable[[Record], Awaitable[int]],
+    ) -> None:
         """Decide a message of another partition.
 
-        If it asks about an unknown job, a command that creates this job may still be unread, since `commands`
-        and `links` are two topics. So the engine replies only after it has decided all commands before
-        `commands_end`. That is the end offset of `commands`, fetched after the message was read.
+        If it asks about an unknown parent, a command that creates this job may still be unread. So the engine
+        replies only after it has decided all commands before `commands_end`, and goes on with later messages.
         """
         try:
             message = decode_message(record.value)
         except UnreadableMessage as error:
             batch.reject(record, str(error))
             return
-        batch.add(receive(self._state, message, now, until=commands_end))
+        until = await commands_end(record) if type(message) is LinkParent else None
+        batch.add(receive(self._state, message, now, until=until))
 
     def decide_command(
-        self, batch: CommitBatch, record: Record, value: bytes | None, index: int | None, now: Instant
+        self,
+        batch: CommitBatch,
+        command: Command | Invalid | NotACommand,
+        record: Record,
+        value: bytes | None,
+        index: int | None,
+        now: Instant,
     ) -> None:
         """Decide a command, forward it to its partition, or reject a value that is not a command.
 
-        `value` is one of the values that `values_in` finds in the record. `index` is its place in an array,
-        and None if it is alone. The reply to a command in an array is in an array, too.
+        `command` is what `read_command` has made of `value`. `index` is the value's place in an array, and
+        None if it is alone. The reply to a command in an array is in an array, too.
         """
-        try:
-            given = read_object(value)
-            if record.headers:
-                add_new_fields(given, record.headers)
-        except NotACommand as error:
-            batch.reject(_single(record, value, index), str(error))
+        if isinstance(command, NotACommand):
+            batch.reject(_single(record, value, index), str(command))
             return
-        command = parse_command(given)
         parsed = command
         if type(command) is Enqueue:
             if index is None and record.key and record.key != command.target_queue.encode():
@@ -192,13 +217,15 @@ class Intake:
         if record.headers:  # without its `follows`, a step could be stored behind a hole
             value, headers = split_command(command)
             record = record._replace(value=value) if headers else record
+        room = MAX_RECORD_BYTES - record_size(record.key, record.value, headers)
         if record.topic != self._commands_topic:
             batch.reject(
                 record,
                 f"a {command.TYPE} for partition {target} was forwarded to partition {self._state.partition}",
             )
-        elif record_size(record.key, record.value, headers) > MAX_RECORD_BYTES:
+        elif room < 0:
             # Other producers may write larger records than the port accepts.
             batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
         else:
-            batch.forward(record, target, headers)
+            is_ordered = self.turn_of(command) is AFTER_MESSAGES and room >= AFTER_COMMANDS_BYTES
+            batch.forward(record, target, headers, is_ordered=is_ordered)

@@ -40,7 +40,7 @@ class LeaseTime:
             self._mark = _Mark(now, await self._log.end_offset(self._commands, Isolation.UNCOMMITTED))
 
     def commands_decided(self, offset: int) -> None:
-        """All commands before this offset are decided."""
+        """All commands of workers before this offset are decided."""
         if self._mark is not None and offset >= self._mark.offset:
             self._state.read_until = self._mark.at
             self._mark = None

@@ -264,7 +264,11 @@ async def _next_positions(
 
     positions = replace(saved, origin=origin)
     if (first := await new_from(commands, saved.commands, _AFTER_COMMANDS)) is not None:
-        positions.commands, positions.decided, positions.last_command = first, 0, None
+        if first <= saved.commands:
+            positions.commands, positions.decided, positions.last_command = first, 0, None
+            positions.overtaken = None
+        else:  # the waiting command is still there, but some that have overtaken it are not
+            positions.overtaken = first, 0
         end = await log.end_offset(commands, Isolation.UNCOMMITTED)
         for key, dependent in state.deferred.items():  # they wait for an offset that is gone
             dependent.until = end

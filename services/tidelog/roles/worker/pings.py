@@ -14,10 +14,9 @@ from typing import Final
 from tidelog.log.port import LogError, NewRecord, Producer
 from tidelog.metrics.probes import Probe
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import Heartbeat
-from tidelog_events.identity import ClientId, CommandId, WorkerId
+from tidelog_events.commands import HEALTH_PING, Heartbeat
+from tidelog_events.identity import ClientId, WorkerId
 
-PING: Final = CommandId("ping")
 _QUIET_SECONDS: Final = 5.0
 _REPEAT_SECONDS: Final = 1.0
 
@@ -49,7 +48,7 @@ class PingingProbe(Probe):
     async def keep_pinging(self, producer: Producer, topic: str, partitions: int, worker: WorkerId) -> None:
         """Ask the partitions in turn while no engine answers, until cancelled."""
         ping = encode_command(
-            Heartbeat(command_id=PING, reply_to=ClientId(worker), worker_id=worker, leases=[])
+            Heartbeat(command_id=HEALTH_PING, reply_to=ClientId(worker), worker_id=worker, leases=[])
         )
         for partition in cycle(range(partitions)):
             while (left := self._answered_at + _QUIET_SECONDS - time.monotonic()) > 0:  # noqa: ASYNC110
