@@ -1,23 +1,34 @@
 """All partitions of an installation in one process, on virtual time.
 
 `tidelog replay` and the test harness use this in place of engines and a log. Messages between partitions
-arrive immediately.
+arrive immediately, unless the caller sets a delay.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 from tidelog.core.decide import decide, end_parked_waits, fire_timers, partition_for, receive
 from tidelog.core.decision import Decision, Output, Position
 from tidelog.core.messages import PartitionMessage, target_of
+from tidelog.core.order import AFTER_MESSAGES, turn_of
 from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
+from tidelog.core.state.timers import earliest
 from tidelog_events.commands import Command
 from tidelog_events.identity import JobId, Partition, QueueName, partition_of, queue_of
-from tidelog_events.instants import FIRST_INSTANT, Instant
+from tidelog_events.instants import FIRST_INSTANT, Instant, Micros, later
 from tidelog_events.parsing import Invalid
 from tidelog_events.states import SCHEDULED
+
+_AT_ONCE: Final = Micros(0)
+
+
+class _Sent(NamedTuple):
+    arrives_at: Instant
+    target: Partition
+    message: PartitionMessage
 
 
 class Installation:
@@ -31,6 +42,8 @@ class Installation:
         now: the time at the start.
         retention: how long ended jobs are kept.
         warn: takes each warning that an engine would log.
+        message_delay: how long a message takes to another partition. As in an engine, it still arrives before
+            a later command that needs the order.
     """
 
     def __init__(
@@ -40,6 +53,7 @@ class Installation:
         now: Instant = FIRST_INSTANT,
         retention: Retention | None = None,
         warn: Callable[[str], None] | None = None,
+        message_delay: Micros = _AT_ONCE,
     ) -> None:
         self._partitions = [
             PartitionState(Partition(number), partitions, retention or Retention(), now=now)
@@ -49,7 +63,8 @@ class Installation:
         self._changed = {state.partition for state in self._partitions}
         self._now = now
         self._warn = warn
-        self._messages: deque[PartitionMessage] = deque()
+        self._message_delay = message_delay
+        self._messages: deque[_Sent] = deque()
 
     @property
     def now(self) -> Instant:
@@ -86,7 +101,11 @@ class Installation:
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""
-        return min(self._next_timers().values(), default=None)
+        return earliest(min(self._next_timers().values(), default=None), self.next_message())
+
+    def next_message(self) -> Instant | None:
+        """When the next delayed message arrives."""
+        return self._messages[0].arrives_at if self._messages else None
 
     def pass_time(self, until: Instant) -> Iterator[Output]:
         """Move the time forward, and fire each timer at its own instant, including those due at `until`."""
@@ -105,8 +124,15 @@ class Installation:
         target = None if isinstance(command, Invalid) else partition_for(command, len(self._partitions))
         if isinstance(target, Invalid):
             command, target = target, None
-        yield from self._outputs(decide(self._partitions[target or 0], command, self._now, position))
+        state = self._partitions[target or 0]
+        if self._messages and turn_of(command, state) is AFTER_MESSAGES:
+            yield from self._deliver_early(state)
+        yield from self._outputs(decide(state, command, self._now, position))
         yield from self._deliver()
+
+    def ping(self, queue: QueueName) -> Iterator[Output]:
+        """Decide the delayed messages for the partition of a queue, as an engine does before a ping."""
+        return self._deliver_early(self._state_of(queue))
 
     def _state_of(self, queue: QueueName) -> PartitionState:
         return self._partitions[partition_of(queue, len(self._partitions))]
@@ -143,14 +169,22 @@ class Installation:
 
     def _deliver(self) -> Iterator[Output]:
         """Decide the messages between partitions, first in, first out. Each is a separate decision."""
-        while self._messages:
-            message = self._messages.popleft()
-            state = self._partitions[target_of(message, len(self._partitions))]
-            yield from self._outputs(receive(state, message, self._now))
+        while self._messages and self._messages[0].arrives_at <= self._now:
+            sent = self._messages.popleft()
+            yield from self._outputs(receive(self._partitions[sent.target], sent.message, self._now))
+
+    def _deliver_early(self, state: PartitionState) -> Iterator[Output]:
+        """Decide the messages that are on their way to a partition."""
+        early = [sent for sent in self._messages if sent.target == state.partition]
+        self._messages = deque(sent for sent in self._messages if sent.target != state.partition)
+        for sent in early:
+            yield from self._outputs(receive(state, sent.message, self._now))
 
     def _outputs(self, decision: Decision) -> list[Output]:
         self._changed.add(decision.state.partition)
-        self._messages.extend(decision.messages)
+        for message in decision.messages:
+            target = target_of(message, len(self._partitions))
+            self._messages.append(_Sent(later(self._now, self._message_delay), target, message))
         if self._warn is not None:
             for warning in decision.warnings:
                 self._warn(warning)

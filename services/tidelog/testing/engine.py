@@ -13,8 +13,8 @@ from tidelog.core.installation import Installation
 from tidelog.core.state.retention import Retention
 from tidelog.util.transactions import Transaction, TransactionState
 from tidelog_events.codec import decode_reply, encode_reply
-from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
-from tidelog_events.instants import Instant, format_instant
+from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId, queue_of
+from tidelog_events.instants import Instant, Micros, format_instant
 from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply
@@ -50,8 +50,10 @@ class VirtualEngine:
         react: returns the encoded commands that follow an event at once.
     """
 
-    def __init__(self, partitions: int, start: Instant, retention: Retention) -> None:
-        self._installation = Installation(partitions, now=start, retention=retention, warn=_logger.warning)
+    def __init__(self, partitions: int, start: Instant, retention: Retention, message_delay: Micros) -> None:
+        self._installation = Installation(
+            partitions, now=start, retention=retention, warn=_logger.warning, message_delay=message_delay
+        )
         self._inboxes: dict[ClientId, Inbox] = {}
         self._script: list[tuple[Instant, bytes]] = []
         self.ledger = Ledger()
@@ -89,6 +91,12 @@ class VirtualEngine:
         self.forward()
         return self.ledger
 
+    def find(self, job_id: JobId) -> JobRecord | None:
+        """A job, as a client reads it: if it is missing, the messages for its partition are decided first."""
+        if self.current_ledger().job(job_id) is None:
+            self._collect(self._installation.ping(queue_of(job_id)))
+        return self.ledger.job(job_id)
+
     def _decide(self, raw: bytes) -> None:
         self.pass_time(self.now)
         self.decisions += 1
@@ -102,6 +110,10 @@ class VirtualEngine:
     def next_timer(self) -> Instant | None:
         """When the next timer fires."""
         return self._installation.next_timer()
+
+    def next_message(self) -> Instant | None:
+        """When the next delayed message arrives."""
+        return self._installation.next_message()
 
     def next_due(self, queue: QueueName) -> Instant | None:
         """When the next job of a queue can be claimed. None if there is none."""

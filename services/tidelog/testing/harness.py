@@ -135,6 +135,8 @@ class Harness(Assertions):
             is committed by code without an event loop.
         retention: the settings that say how long ended jobs and their ids are kept, such as `app.settings`
             or `Settings(retention_succeeded="1h")`. Without them, the default times apply.
+        message_delay: the seconds that a follow-up, a call or the end of a parent takes to reach a queue in
+            another partition. It arrives earlier if a later command must not overtake it.
 
     Raises:
         ValueError: a number is out of range, or `start` has no time zone.
@@ -156,6 +158,7 @@ class Harness(Assertions):
         replay: bool = False,
         eager: bool = False,
         retention: Settings | None = None,
+        message_delay: float | timedelta = 0.0,
     ) -> None:
         for each in (app, *producers):
             if not hasattr(each, "registry"):
@@ -169,6 +172,9 @@ class Harness(Assertions):
             raise ValueError(f"partitions is {partitions}; it must be 1 or more")
         if not patience > 0:
             raise ValueError(f"patience is {patience}; it must be more than 0 seconds")
+        message_delay = in_seconds(message_delay)
+        if not 0 <= message_delay < inf:
+            raise ValueError(f"message_delay is {message_delay}; it must be finite, and 0 seconds or more")
         self._app = app
         self._stored = {}
         self._data_keys = MemoryDataKeys()
@@ -179,6 +185,7 @@ class Harness(Assertions):
             start=check_time("start", start),
             partitions=partitions,
             retention=_default_retention(app) if retention is None else retention.retention,
+            message_delay=from_seconds(message_delay),
             settings=worker or WorkerSettings(),
             lifespan=lambda: app.lifespan(app) if state is None else nullcontext(state),
             raise_failures=raise_failures,
