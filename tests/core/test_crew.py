@@ -277,5 +277,115 @@ def test_a_long_job_from_before_the_failing_ones_shows_nothing_about_them():
     assert len(site.claim("healthy", 20)) == 20
 
 
+@pytest.fixture
+def full_witness():
+    """A worker is full with a long job from a backlog. Another one has failed the next ten."""
+    site = Site()
+    site.jobs = site.enqueue("convert", 106, retry={"max_attempts": 1})
+    site.claim("full")
+    site.break_worker("second")
+    assert site.claim("second", 10) == []
+    return site
+
+
+def test_beside_a_full_witness_the_trial_is_the_last_job_and_its_success_ends_the_rests(full_witness):
+    site = full_witness
+    site.now = 1
+    assert site.claim("second", 10) == site.jobs[-1:]
+    site.end("second", playing.success, site.jobs[-1:])
+    site.break_worker("second")
+    assert site.claim("second", 10) == site.jobs[21:31]
+
+
+def test_long_trials_fill_the_slots_without_longer_rests(full_witness):
+    site = full_witness
+    for site.now in range(1, 6):
+        assert site.claim("second", 10) == [site.jobs[-site.now]]
+
+
+def test_a_trial_skips_a_last_job_that_cannot_start(full_witness):
+    site = full_witness
+    site.enqueue("convert", concurrency_key="suspended", retry={"max_attempts": 1})
+    assert site.claim("second", 10) == []
+    assert (
+        site.do({"type": "pause_key", "queue": "q", "concurrency_key": "suspended"}).reply["result"] == "Ok"
+    )
+    site.do(playing.cancel(site.jobs[-1]))
+    site.now = 1
+    assert site.claim("second", 10) == [site.jobs[-2]]
+
+
+def test_beside_a_witness_with_room_the_trial_keeps_the_claim_order(backlog):
+    backlog.enqueue("send", priority=0)
+    assert backlog.claim("broken") == []
+    backlog.now = 1
+    assert backlog.claim("broken") == ["q/send11"]
+
+
+def test_the_success_of_a_job_from_before_the_failures_does_not_discredit_the_witness():
+    site = Site()
+    site.enqueue("convert", 100, retry={"max_attempts": 1})
+    older = site.claim("broken")
+    site.claim("full")
+    site.break_worker("broken")
+    assert site.claim("broken", 10) == []
+    site.now = 0.5
+    site.end("broken", playing.success, older)
+    site.break_worker("broken")
+    assert site.claim("broken", 10) == []
+
+
+def test_failures_count_across_job_types_and_the_rest_covers_all_that_the_witness_can_run():
+    site = Site()
+    job_types = [f"t{number}-" for number in range(12)]
+    site.declare("healthy", *job_types)
+    site.declare("broken", *job_types, "own")
+    for job_type in job_types[:1] + job_types * 2:
+        site.enqueue(job_type, retry={"max_attempts": 1})
+    own = site.enqueue("own")
+    site.claim("healthy")
+    site.break_worker("broken")
+    assert site.claim("broken", 10) == own
+
+
+def test_a_worker_that_succeeds_at_one_type_still_rests_from_another():
+    site = Site()
+    site.enqueue("send")
+    site.claim("healthy")
+    for _ in range(10):
+        site.enqueue("send", retry={"max_attempts": 1})
+        site.end("broken", playing.failure, site.claim("broken"))
+        site.enqueue("report")
+        site.end("broken", playing.success, site.claim("broken"))
+    site.enqueue("send", retry={"max_attempts": 1})
+    reports = site.enqueue("report")
+    assert site.claim("broken", 10) == reports
+
+
+def test_two_broken_workers_are_no_witnesses_for_each_other():
+    site = Site()
+    for number in range(60):
+        site.enqueue(f"t{number % 5}-", retry={"max_attempts": 1})
+    site.break_worker("one")
+    site.break_worker("two")
+    assert [len(site.claim(worker, 10)) for worker in ("one", "two")] == [10, 10]
+
+
+def test_a_witness_counts_until_it_fails_however_seldom_jobs_come():
+    site = Site()
+    site.enqueue("send", 11, retry={"max_attempts": 1})
+    site.break_worker("broken")
+    site.end("healthy", playing.success, site.claim("healthy"))
+    lost = 0
+    for site.now in range(11, 3_300, 11):
+        site.enqueue("send", retry={"max_attempts": 1})
+        if granted := site.claim("broken"):
+            lost += 1
+            site.end("broken", playing.failure, granted)
+        else:
+            site.end("healthy", playing.success, site.claim("healthy"))
+    assert lost <= 18  # of 299, although it always asks first
+
+
 def test_a_rest_holds_jobs_back_so_that_the_queue_does_not_look_empty(backlog):
     assert backlog.do(playing.claim("q", "broken")).reply["held_back"]

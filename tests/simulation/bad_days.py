@@ -61,7 +61,7 @@ class Site:
         reads: whether a healthy job reads the tables, and has a timeout of a minute.
         strangers: how many of the workers belong to another application, without a handler for these jobs.
         timeout: that of a job with steps.
-        job_types: how many types the jobs of a backlog have. One type comes after the other.
+        job_types: how many types the jobs of a backlog have. By default, one type comes after the other.
     """
 
     retry: Retry = field(default_factory=Retry)
@@ -90,13 +90,14 @@ class Stream(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """Healthy jobs that arrive together, and each run for `seconds`."""
+    """Healthy jobs that arrive together, and each run for `seconds`. With `is_mixed`, types take turns."""
 
     jobs: int
     seconds: float = 1.0
+    is_mixed: bool = False
 
     async def send(self, day):
-        await day.send(self.jobs, self.seconds)
+        await day.send(self.jobs, self.seconds, is_mixed=self.is_mixed)
 
 
 class BehindBadJobs(NamedTuple):
@@ -116,11 +117,23 @@ class BehindBadJobs(NamedTuple):
         await day.send(1, 1.0)
 
 
+class BadImport(NamedTuple):
+    """Long jobs that fill one worker, bad jobs and healthy ones, which all arrive together in this order."""
+
+    bad: int
+    healthy: int
+
+    async def send(self, day):
+        others = [3_600] * 10 + [-1] * self.bad
+        before = [NewJob("healthy", {"seconds": seconds}, queue=day.queues[0]) for seconds in others]
+        await day.send(self.healthy, 1.0, before=before)
+
+
 class Scene(NamedTuple):
     """A row of the table. `bounds` is the most harm that it allows."""
 
     trouble: Callable[[Day], Awaitable[None]]
-    load: Stream | Backlog | BehindBadJobs
+    load: Stream | Backlog | BehindBadJobs | BadImport
     site: Site
     bounds: Harm
 
@@ -192,14 +205,15 @@ class Day(Installation):
         self._commands = Counter()
         self.network.on_commit = self._take
 
-    async def send(self, count, seconds):
+    async def send(self, count, seconds, *, is_mixed=False, before=()):
         """Send healthy jobs that run for some seconds, each to a random queue."""
         first = len(self._sent_at)
-        jobs = []
+        jobs = list(before)
         for number in range(first, first + count):
             queue = self.rng.choice(self.queues)
             self._sent_at[f"{queue}/{number}"] = self.scheduler.now
-            job_type = self._job_types[(number - first) * len(self._job_types) // count]
+            place = number if is_mixed else (number - first) * len(self._job_types) // count
+            job_type = self._job_types[place % len(self._job_types)]
             jobs.append(NewJob(job_type, {"seconds": seconds}, queue=queue, key=str(number)))
         await self.client.send_many(jobs)
 

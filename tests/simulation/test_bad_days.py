@@ -1,7 +1,7 @@
 """One broken part harms no healthy job. Each scene has one trouble, and bounds what healthy jobs suffer."""
 
 import pytest
-from tests.simulation.bad_days import Backlog, BehindBadJobs, Harm, Scene, Site, Stream, play
+from tests.simulation.bad_days import Backlog, BadImport, BehindBadJobs, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process
 from tests.simulation.troubles import (
     absent_engine,
@@ -33,6 +33,7 @@ READERS = Site(workers=1, reads=True)
 TEN_TYPES = Site(job_types=10)
 TWO_WORKERS = Site(workers=2)
 DJANGO_PAIR = Site(DJANGO.retry, workers=2)
+FORTY_TYPES = Site(DJANGO.retry, workers=3, job_types=40)
 STEPS_PAIR = Site(workers=2, has_steps=True)
 TWO_TEAMS = Site(workers=2, strangers=1)
 BUSY_HOST = Site(workers=60, queues=4, command_seconds=0.000_5)
@@ -50,6 +51,9 @@ SCENES = [
     Scene(failing_worker,      Backlog(300, seconds=150),     TEN_TYPES,   Harm(3,   650, 1_660)),
     Scene(failing_worker,      Backlog(300, seconds=30),      DJANGO,      Harm(30,  0,   305)),
     Scene(failing_worker,      Backlog(300, seconds=30),       WITH_STEPS,  Harm(0,   350, 305)),
+    Scene(failing_worker,      Backlog(1_000, is_mixed=True), FORTY_TYPES, Harm(30,  0,   55)),
+    Scene(failing_worker,      Backlog(1_000),                FORTY_TYPES, Harm(30,  0,   55)),
+    Scene(nothing,             BadImport(100, healthy=5),     DJANGO_PAIR, Harm(0,   0,   3)),
     Scene(nothing,             BehindBadJobs(busy=10),         DJANGO_PAIR, Harm(0,   0,   2)),
     Scene(nothing,             BehindBadJobs(10, bad=300),     STEPS_PAIR,  Harm(0,   0,   2)),
     Scene(nothing,             BehindBadJobs(),               DEFAULTS,    Harm(0,   0,   0.85)),

@@ -7,7 +7,7 @@ from typing import Final, Self
 import msgspec
 
 from tidelog.core.changelog import POSITION_KEY
-from tidelog.core.state.crew import Rests
+from tidelog.core.state.crew import ALL_TYPES, Rests
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Log, Record, TopicPartition
 from tidelog.log.tail import newest_records
@@ -21,7 +21,7 @@ _RECENT: Final = 60 * SECOND
 
 
 class Rest(msgspec.Struct, frozen=True):
-    """A worker that only fails a job type of a queue. `at` is when it was last seen to rest."""
+    """A worker that only fails a job type, or `ALL_TYPES`. `at` is when it was last seen to rest."""
 
     queue: QueueName
     worker_id: WorkerId
@@ -29,10 +29,15 @@ class Rest(msgspec.Struct, frozen=True):
     at: int
 
     def __str__(self) -> str:
+        jobs = "all jobs" if self.job_type == ALL_TYPES else f"the jobs {self.job_type!r}"
         return (
-            f"worker {self.worker_id} rests from the jobs {self.job_type!r} of the queue {self.queue},"
+            f"worker {self.worker_id} rests from {jobs} of the queue {self.queue},"
             " because it only fails them, and another worker does not"
         )
+
+    def covers(self, queue: QueueName, job_type: str) -> bool:
+        """Whether the worker rests from a job type of a queue."""
+        return self.queue == queue and self.job_type in (job_type, ALL_TYPES)
 
     @classmethod
     def all_in(cls, position: Record) -> list[Self]:

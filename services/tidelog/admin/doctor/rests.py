@@ -1,4 +1,4 @@
-"""The workers that engines let rest, because they only fail a job type."""
+"""The workers that engines let rest, because they only fail a job type, or all of them."""
 
 from typing import Final
 

@@ -4,40 +4,38 @@ Nothing here is stored. A worker leaves jobs to others for two reasons (docs/how
 
 - It has no handler for their type, and another live worker may have one. If none has, every worker gets the
   job, so that one of them quarantines it.
-- It *rests*: it only fails their type, and another worker does not. Since it fails at once, it always has
-  free slots, and would otherwise use up the attempts of a whole backlog.
+- It *rests*: it has a streak of failures, while a *witness* takes jobs from the same backlog, could run the
+  failed ones, and is not failing. A broken worker always has free slots, and would use up all attempts.
 
-The jobs may be to blame instead, and a rest must not hold up the good ones behind them. So it goes only as
-far as the evidence:
+While the witness is finishing jobs, it has room for more, so the resting worker gets none. Otherwise the jobs
+may be to blame, and the resting worker still gets those that one more failure would not endanger.
 
-- If another worker has just succeeded at a job that it got meanwhile, the resting one gets none of the type.
-- If another worker is only running such a job, which it took while the failed ones were waiting, the resting
-  one still gets the jobs that it cannot have failed yet. It gets none if they have a single attempt, since a
-  delay is better than a dead letter.
-- Once either holds for one type, the worker rests in the second way from the other types that it only fails.
-  Their retries wait behind the backlog, so it would use up their attempts before another worker gets one.
-
-At the end of each rest the worker gets one job, and the next rest is twice as long. A success ends all that.
+Between two rests the worker gets one job as a *trial*. If the witness has no room, that is the last job in
+line, which a run of bad jobs is least likely to include. A success shows that the jobs were to blame.
 """
 
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 from tidelog.core.state.entities import Job
-from tidelog.core.state.kinds import Choice, Stage
+from tidelog.core.state.kinds import Choice, Stage, Trial, Withheld
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros, later
+
+ALL_TYPES: Final = ""
+"""In place of a job type, for a streak or a rest across job types."""
 
 _SILENCE: Final = 60 * SECOND
 """A worker that sends nothing for this long is gone. Tidelog's workers ask each queue every 15 s."""
 _FAILURES_BEFORE_REST: Final = 10
 _FAILURES_OF_WITNESS: Final = 3
 """After so many in a row, a worker no longer shows that the jobs are good. Healthy workers fail some, too."""
-_EVIDENCE: Final = Micros(10 * SECOND)
-"""How long a success counts. Its worker may have filled all its slots with long jobs since."""
+_ROOM: Final = Micros(10 * SECOND)
+"""How long a success shows that its worker has room. It may have filled its slots with long jobs since."""
 _FIRST_REST: Final = Micros(SECOND)
-_LONGEST_REST: Final = Micros(60 * SECOND)
+_LONGEST_REST: Final = Micros(300 * SECOND)
+"""Each trial of a broken worker is a dead letter if the job has a single attempt."""
 
 Rests: TypeAlias = dict[tuple[QueueName, WorkerId, str], Instant]
 """For operators: when each worker that rests from a job type was last seen to do so."""
@@ -45,52 +43,65 @@ Rests: TypeAlias = dict[tuple[QueueName, WorkerId, str], Instant]
 
 @dataclass(slots=True)
 class _Streak:
-    """The attempts of one job type that a worker has failed in a row.
+    """The attempts that a worker has failed in a row.
 
     Attributes:
-        since: when the first of them ended.
         waits_since: since when the job of the first one has been in the backlog.
+        job_types: the types of their jobs.
         endangers: the jobs from this stage on, which its next failure could end or bring near their end.
-        rest: the length of the present rest.
-        rests_until: its end. None while nothing shows that the worker is to blame.
     """
 
-    since: Instant
     waits_since: Instant
+    job_types: dict[str, None] = field(default_factory=dict)
     failures: int = 0
     endangers: Stage = Stage.FAILED
-    rest: Micros = _FIRST_REST
-    rests_until: Instant | None = None
+
+
+@dataclass(slots=True)
+class _Rest:
+    """The rests of a worker, from the beginning of the first one to the end of the present one."""
+
+    since: Instant
+    until: Instant
+    length: Micros = _FIRST_REST
 
 
 @dataclass(slots=True)
 class _Member:
-    """A live worker. `job_types` is None if it has not declared its handlers."""
+    """A live worker.
+
+    Attributes:
+        job_types: None if it has not declared its handlers.
+        succeeded_at: when it last finished a job, or brought one to a wait.
+        cleared_at: when a success during its rests last showed that the jobs were to blame.
+        streaks: one for each job type whose last attempt has failed, and one for `ALL_TYPES`.
+    """
 
     job_types: frozenset[str] | None
     seen_at: Instant
+    succeeded_at: Instant | None = None
+    cleared_at: Instant = Instant(0)
     streaks: dict[str, _Streak] = field(default_factory=dict)
+    rest: _Rest | None = None
 
+    def may_witness(self, job_type: str) -> bool:
+        """Whether it may have the handler of a job type, and is failing neither that type nor all."""
+        if self.job_types is not None and job_type not in self.job_types:
+            return False
+        streaks = filter(None, map(self.streaks.get, (job_type, ALL_TYPES)))
+        return all(each.failures < _FAILURES_OF_WITNESS for each in streaks)
 
-@dataclass(slots=True)
-class _Holding:
-    """How many jobs of a type a worker runs, and when it last got one."""
+    def long_streaks(self) -> dict[str, _Streak]:
+        """The streaks that may cause a rest. A single job type says nothing about the others."""
+        return {
+            scope: streak
+            for scope, streak in self.streaks.items()
+            if streak.failures >= _FAILURES_BEFORE_REST and (scope != ALL_TYPES or len(streak.job_types) > 1)
+        }
 
-    leases: int = 0
-    leased_at: Instant = Instant(0)
-
-
-class _Witnesses(NamedTuple):
-    """Whether a job type has any witness, and when one that runs such jobs last got one."""
-
-    exist: bool
-    last_taken: Instant | None
-
-
-class _Success(NamedTuple):
-    worker_id: WorkerId
-    leased_at: Instant
-    at: Instant
+    def was_resting_at(self, leased_at: Instant | None) -> bool:
+        """Whether it got a job during its rests. An older job says nothing about it."""
+        return self.rest is not None and leased_at is not None and leased_at > self.rest.since
 
 
 class Crew:
@@ -100,11 +111,10 @@ class Crew:
         "_declared",
         "_failing",
         "_handled",
-        "_holders",
         "_members",
         "_queue",
         "_rests",
-        "_successes",
+        "_taken_at",
         "_witnessed",
     )
 
@@ -119,12 +129,10 @@ class Crew:
         """The job types for which a member has a handler. None if one may have any."""
         self._failing: set[WorkerId] = set()
         """The members with a streak that is long enough for a rest."""
-        self._holders: dict[str, dict[WorkerId | None, _Holding]] = {}
-        """By job type, the leases of each worker."""
-        self._witnessed: dict[str, _Witnesses] = {}
-        """A cache of `_witnesses`."""
-        self._successes: dict[str, _Success] = {}
-        """By job type, the newest one since a member began to fail."""
+        self._taken_at: dict[WorkerId, Instant] = {}
+        """When each worker last got a job. The most recent one comes last."""
+        self._witnessed: dict[str, WorkerId | None] = {}
+        """A cache of `_newest_witness`."""
 
     @property
     def is_uniform(self) -> bool:
@@ -161,8 +169,9 @@ class Crew:
             return
         self._count_declaration(member.job_types, -1)
         self._failing.discard(worker_id)
-        for job_type in member.streaks:
-            self._rests.pop((self._queue, worker_id, job_type), None)
+        for scope in member.streaks:
+            self._rests.pop((self._queue, worker_id, scope), None)
+        self._taken_at.pop(worker_id, None)
 
     def _count_declaration(self, job_types: frozenset[str] | None, change: int) -> None:
         self._witnessed.clear()
@@ -177,38 +186,30 @@ class Crew:
     # How each one fares
 
     def add_lease(self, job: Job) -> None:
-        """Count a new lease."""
-        self._witnessed.clear()
-        holders = self._holders.get(job.wire_name)
-        if holders is None:
-            holders = self._holders[job.wire_name] = {}
-        holding = holders.get(job.lease_owner)
-        if holding is None:
-            holding = holders[job.lease_owner] = _Holding()
-        holding.leases += 1
-        if job.leased_at is not None and job.leased_at > holding.leased_at:
-            holding.leased_at = job.leased_at
-
-    def remove_lease(self, job: Job, owner: WorkerId | None) -> None:
-        """Undo `add_lease`."""
-        self._witnessed.clear()
-        holders = self._holders[job.wire_name]
-        holders[owner].leases -= 1
-        if not holders[owner].leases:
-            del holders[owner]
-        if not holders:
-            del self._holders[job.wire_name]
+        """Note that a worker has got a job."""
+        worker_id, leased_at = job.lease_owner, job.leased_at
+        if worker_id is not None and leased_at is not None:
+            self._witnessed.clear()
+            # A takeover restores the leases in any order.
+            self._taken_at[worker_id] = max(leased_at, self._taken_at.pop(worker_id, leased_at))
 
     def note_progress(self, worker_id: WorkerId, job: Job, now: Instant) -> None:
         """A worker has finished a job that it still holds, or has brought it to a wait."""
-        member = self._members.get(worker_id)
-        if member is not None and member.streaks and member.streaks.pop(job.wire_name, None) is not None:
-            self._witnessed.clear()
-            self._rests.pop((self._queue, worker_id, job.wire_name), None)
-            if all(each.failures < _FAILURES_BEFORE_REST for each in member.streaks.values()):
-                self._failing.discard(worker_id)
-        if self._failing and job.leased_at is not None:
-            self._successes[job.wire_name] = _Success(worker_id, job.leased_at, now)
+        if (member := self._members.get(worker_id)) is None:
+            return
+        member.succeeded_at = now
+        if not member.streaks:
+            return
+        self._witnessed.clear()
+        had_failed = any(job.wire_name in each.job_types for each in member.long_streaks().values())
+        if had_failed and member.was_resting_at(job.leased_at):
+            member.cleared_at = now
+        for scope in job.wire_name, ALL_TYPES:
+            member.streaks.pop(scope, None)
+            self._rests.pop((self._queue, worker_id, scope), None)
+        if not member.long_streaks():
+            self._failing.discard(worker_id)
+            member.rest = None
 
     def note_failure(self, worker_id: WorkerId, job: Job, now: Instant, *, is_of_step: bool) -> None:
         """A worker has failed an attempt of a job that it still holds, or a try of its step."""
@@ -216,23 +217,21 @@ class Crew:
             return
         self._witnessed.clear()
         waits_since = job.due_time if job.attempt == 1 else job.enqueued_at
-        streak = member.streaks.setdefault(job.wire_name, _Streak(now, waits_since))
-        streak.failures += 1
-        if job.retry.max_attempts == 1:
-            streak.endangers = Stage.NEW
-        else:
-            streak.endangers = Stage.LEASED if is_of_step else Stage.FAILED
-        if streak.failures >= _FAILURES_BEFORE_REST:
+        for scope in job.wire_name, ALL_TYPES:
+            streak = member.streaks.setdefault(scope, _Streak(waits_since))
+            streak.job_types[job.wire_name] = None
+            streak.failures += 1
+            streak.endangers = min(streak.endangers, _endangered(job, is_of_step=is_of_step))
+        if member.long_streaks():
             self._failing.add(worker_id)
+        if member.rest is not None and member.was_resting_at(job.leased_at):
+            member.rest.length = min(Micros(2 * member.rest.length), _LONGEST_REST)
+            member.rest.until = later(now, member.rest.length)
 
-    def note_grant(self, worker_id: WorkerId, job_type: str, now: Instant) -> bool:
-        """A worker gets a job. Returns whether that is the one job between two of its rests."""
-        streak = self._members[worker_id].streaks.get(job_type) if worker_id in self._failing else None
-        if streak is None or streak.rests_until is None or now < streak.rests_until:
-            return False
-        streak.rest = min(Micros(2 * streak.rest), _LONGEST_REST)
-        streak.rests_until = later(now, streak.rest)
-        return True
+    def note_trial(self, worker_id: WorkerId, now: Instant) -> None:
+        """A worker has got its trial, so it rests again."""
+        if (rest := self._members[worker_id].rest) is not None:
+            rest.until = later(now, rest.length)
 
     # What each one may get
 
@@ -243,62 +242,50 @@ class Crew:
         choice = Choice(member.job_types, self._handled)
         if worker_id not in self._failing:
             return choice
-        streaks = {
-            name: each for name, each in member.streaks.items() if each.failures >= _FAILURES_BEFORE_REST
-        }
-        is_suspect = any(self._is_blamed(job_type, streak, now) for job_type, streak in streaks.items())
-        for job_type, streak in streaks.items():
-            if is_suspect and self._witnesses(job_type).exist:
-                choice = self._with_rest(choice, worker_id, job_type, streak, now)
-            else:
-                streak.rest, streak.rests_until = _FIRST_REST, None
-                self._rests.pop((self._queue, worker_id, job_type), None)
-        return choice
-
-    def _is_blamed(self, job_type: str, streak: _Streak, now: Instant) -> bool:
-        """Whether another worker shows that the jobs of a streak are good."""
-        taken_at = self._witnesses(job_type).last_taken
-        if taken_at is not None and taken_at >= streak.waits_since:
-            return True
-        return self._proven_until(job_type, streak, now) is not None
-
-    def _with_rest(
-        self, choice: Choice, worker_id: WorkerId, job_type: str, streak: _Streak, now: Instant
-    ) -> Choice:
-        """Narrow a worker's choice by its rest from a job type."""
-        self._rests[self._queue, worker_id, job_type] = now
-        if streak.rests_until is None:
-            streak.rests_until = later(now, streak.rest)
-        if now >= streak.rests_until:
+        withheld: set[Withheld] = set()
+        room_ends: list[Instant] = []
+        for scope, streak in member.long_streaks().items():
+            witnesses = self._witnesses(member, streak)
+            if not witnesses:
+                self._rests.pop((self._queue, worker_id, scope), None)
+                continue
+            self._rests[self._queue, worker_id, scope] = now
+            for witness in witnesses:
+                job_types = witness.job_types if scope == ALL_TYPES else frozenset([scope])
+                if witness.succeeded_at is not None and (end := later(witness.succeeded_at, _ROOM)) > now:
+                    withheld.add(Withheld(job_types, Stage.NEW))
+                    room_ends.append(end)
+                else:
+                    withheld.add(Withheld(job_types, streak.endangers))
+        if not withheld:
+            member.rest = None
             return choice
-        proven_until = self._proven_until(job_type, streak, now)
-        until = min(streak.rests_until, proven_until or streak.rests_until)
-        return choice.without(job_type, streak.endangers if proven_until is None else Stage.NEW, until)
+        if member.rest is None:
+            member.rest = _Rest(now, later(now, _FIRST_REST))
+        choice = choice._replace(withheld=frozenset(withheld))
+        if now < member.rest.until:
+            return choice._replace(until=min([member.rest.until, *room_ends]))
+        return choice._replace(
+            trial=Trial.FIRST if room_ends else Trial.LAST, until=min(room_ends, default=None)
+        )
 
-    def _proven_until(self, job_type: str, streak: _Streak, now: Instant) -> Instant | None:
-        """Until when the success of another worker shows that the jobs are good. None if none does."""
-        success = self._successes.get(job_type)
-        if success is None or success.leased_at < streak.since:
-            return None
-        if not self._is_witness(success.worker_id, job_type):
-            return None
-        until = later(success.at, _EVIDENCE)
-        return until if until > now else None
+    def _witnesses(self, member: _Member, streak: _Streak) -> list[_Member]:
+        """For each type of a streak, a worker that could run it and has taken a job from the same backlog."""
+        since = max(streak.waits_since, member.cleared_at)
+        newest = dict.fromkeys(filter(None, map(self._newest_witness, streak.job_types)))
+        return [self._members[each] for each in newest if self._taken_at[each] >= since]
 
-    def _witnesses(self, job_type: str) -> _Witnesses:
-        """The witnesses of a job type. In an outage, all workers ask for them."""
+    def _newest_witness(self, job_type: str) -> WorkerId | None:
+        """The last worker to get a job that may be a witness. In an outage, all workers ask for it."""
         if job_type not in self._witnessed:
-            holders = self._holders.get(job_type, {}).items()
-            times = [each.leased_at for worker_id, each in holders if self._is_witness(worker_id, job_type)]
-            exist = any(self._is_witness(worker_id, job_type) for worker_id in self._members)
-            self._witnessed[job_type] = _Witnesses(exist, max(times, default=None))
+            live = (each for each in reversed(self._taken_at) if each in self._members)
+            able = (each for each in live if self._members[each].may_witness(job_type))
+            self._witnessed[job_type] = next(able, None)
         return self._witnessed[job_type]
 
-    def _is_witness(self, worker_id: WorkerId | None, job_type: str) -> bool:
-        """Whether a worker is live, may have the handler of a job type, and is not failing that type."""
-        if worker_id is None or (member := self._members.get(worker_id)) is None:
-            return False
-        if member.job_types is not None and job_type not in member.job_types:
-            return False
-        streak = member.streaks.get(job_type)
-        return streak is None or streak.failures < _FAILURES_OF_WITNESS
+
+def _endangered(failed: Job, *, is_of_step: bool) -> Stage:
+    """From which stage on a worker that has failed this job must not get others like it."""
+    if failed.retry.max_attempts == 1:
+        return Stage.NEW
+    return Stage.LEASED if is_of_step else Stage.FAILED

@@ -4,7 +4,7 @@ Most queues give every job to every worker, so the claim order is not split by j
 that a claim must pass over is *set aside* with the others of its kind, and no claim passes over it again.
 """
 
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import NamedTuple, TypeAlias
 
 from tidelog.core.state.cold import AnyJob
@@ -32,30 +32,56 @@ def kind_of(job: AnyJob) -> Kind:
     return job.wire_name, _FAILED if job.attempt > job.returned + job.expired else _LEASED
 
 
+class Withheld(NamedTuple):
+    """Jobs from which a worker rests.
+
+    Attributes:
+        job_types: their types. None for all types.
+        least: the stage that they have reached.
+    """
+
+    job_types: frozenset[str] | None
+    least: Stage
+
+
+class Trial(Enum):
+    """Which of its withheld jobs a worker gets between two rests."""
+
+    FIRST = auto()
+    """The first in claim order that has not failed before. Another worker has room for the others."""
+    LAST = auto()
+    """The last in claim order."""
+
+
 class Choice(NamedTuple):
     """The jobs that a worker may get.
 
     Attributes:
         own: the job types of its handlers. None if it may get any type.
         taken: the types that it must leave to others, unless they are its own. None for all types.
-        rested: the kinds from which it rests.
+        withheld: the jobs from which it rests.
         until: when that may change without a command.
+        trial: None during a rest.
     """
 
     own: frozenset[str] | None = None
     taken: frozenset[str] | None = None
-    rested: frozenset[Kind] = frozenset()
+    withheld: frozenset[Withheld] = frozenset()
     until: Instant | None = None
+    trial: Trial | None = None
 
     def allows(self, kind: Kind) -> bool:
         """Whether the worker may get jobs of a kind."""
-        if kind in self.rested:
+        if self.withheld and self.withholds(kind) and not self._may_try(kind):
             return False
         if self.own is None or kind[0] in self.own:
             return True
         return self.taken is not None and kind[0] not in self.taken
 
-    def without(self, job_type: str, least: Stage, until: Instant) -> Choice:
-        """The same with a rest from the jobs of a type that have reached this stage."""
-        kinds = {(job_type, stage) for stage in Stage if stage >= least}
-        return self._replace(rested=self.rested | kinds, until=min(until, self.until or until))
+    def _may_try(self, kind: Kind) -> bool:
+        return self.trial is Trial.LAST or (self.trial is Trial.FIRST and kind[1] is not _FAILED)
+
+    def withholds(self, kind: Kind) -> bool:
+        """Whether the worker gets jobs of a kind only as a trial."""
+        job_type, stage = kind
+        return any(stage >= least and (types is None or job_type in types) for types, least in self.withheld)

@@ -279,11 +279,12 @@ def _without_worker(snapshot: Evidence, job: JobRecord, found: Sequence[ReasonCo
 
 
 def _resting(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
-    own = [each for each in snapshot.rests if (each.queue, each.job_type) == (job.queue, job.wire_name)]
-    if workers := sorted(each.worker_id for each in own):
+    if workers := sorted(
+        {each.worker_id for each in snapshot.rests if each.covers(job.queue, job.wire_name)}
+    ):
         yield Reason(
             ReasonCode.WORKERS_REST,
-            f"These workers have only failed jobs of this type, so they leave them to the others: "
+            f"These workers keep failing jobs of this queue, so they leave them to the others: "
             f"{first_few(workers)}. Read their logs for the cause.",
             {"queue": job.queue, "workers": list(workers)},
         )
