@@ -46,6 +46,13 @@ async def read(ctx: JobContext, job_id: str | None) -> None:
         raise LookupError(job_id)
 
 
+@app.job("miss", queue=QUEUE)
+async def miss(ctx: JobContext, job_id: str) -> None:
+    """Read a job that does not exist."""
+    if await ctx.client.get(job_id) is not None:
+        raise LookupError(job_id)
+
+
 @app.job("list", queue=QUEUE)
 async def list_jobs(ctx: JobContext, queue: str | None) -> None:
     """Read the first job of a queue, or of all."""
@@ -76,6 +83,8 @@ async def _backlogs(site: Installation) -> list[_Backlog]:
     return [
         _Backlog("a list of a queue in a quiet partition", partial(list_jobs.job, other)),
         _Backlog("a list of all queues", partial(list_jobs.job, None)),
+        _Backlog("a missing job in a quiet partition", partial(miss.job, f"{other}/missing")),
+        _Backlog("a missing job in the backlog's partition", partial(miss.job, f"{QUEUE}/missing")),
         _Backlog("no read", partial(read.job, None)),
         _Backlog("a job that has succeeded", partial(read.job, succeeded)),
         _Backlog("a waiting job in a quiet partition", partial(read.job, far)),

@@ -127,17 +127,6 @@ def is_uuid7(key: str) -> bool:
     return _UUID7.fullmatch(key) is not None
 
 
-def key_age(job_id: str, now: float) -> float:
-    """The seconds between the generation of a job's key and a Unix time. Infinite for any other key.
-
-    The key of a follow-up has no time, so it counts as new.
-    """
-    key = job_id.partition("/")[2]
-    if not is_generated(key):
-        return float("inf")
-    return abs(now - int(key[:12], 16) / 1_000) if has_time(key) else 0.0
-
-
 def _generated_key(now: Instant, digits: str) -> str:
     milliseconds = (now // 1_000) & _TIME_MASK
     return _with_check(milliseconds.to_bytes(6).hex(), _VARIANT_10[digits[0]] + digits[1:14])

@@ -1,8 +1,8 @@
 """How readers wake projectors, which otherwise hold events back for a moment to write them together.
 
 A reader sends a notification, and needs no rights for that. A projector holds events only while it can hear
-notifications. It then has a shared advisory lock, so a reader knows whether a missing row is about to come.
-A lost notification or lock only makes a reader see the tables as they are.
+notifications. It then has a shared advisory lock, from which the readers of 0.12.0 learn that a missing row
+may be about to come. A lost notification only makes a reader wait longer.
 """
 
 import asyncio
@@ -37,10 +37,7 @@ _STATEMENT_SECONDS: Final = 5.0
 _RECONNECT_SECONDS: Final = 30.0
 
 # A standby cannot notify.
-_WAKE: Final = (
-    f"SELECT NOT pg_try_advisory_xact_lock({HOLDING_LOCK}),"
-    f" CASE WHEN $1 AND NOT pg_is_in_recovery() THEN pg_notify('{_CHANNEL}', $2) END"
-)
+_WAKE: Final = f"SELECT pg_notify('{_CHANNEL}', $1) WHERE NOT pg_is_in_recovery()"
 DATABASE_ID: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
 
 
@@ -54,17 +51,9 @@ class Waker:
 
     async def wake(self) -> None:
         """Make projectors write events at once, for a moment. Call it again and again while waiting."""
-        if time.monotonic() >= self._next_at:
-            await self.wake_and_check()
-
-    async def wake_and_check(self) -> bool:
-        """Wake the projectors, and return whether any of them still holds events back."""
-        now = time.monotonic()
-        if notifies := now >= self._next_at:
+        if (now := time.monotonic()) >= self._next_at:
             self._next_at = now + _REPEAT_SECONDS
-        return bool(
-            await self._postgres.run(lambda connection: connection.fetchval(_WAKE, notifies, self._payload))
-        )
+            await self._postgres.run(lambda connection: connection.fetchval(_WAKE, self._payload))
 
 
 class Listener:

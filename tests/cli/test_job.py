@@ -119,8 +119,8 @@ def test_why_of_an_unknown_job(running: Installation) -> None:
     assert '"code":"unknown_job"' in document.stdout
 
 
-def test_a_missing_job_may_only_lack_its_engine(running: Installation) -> None:
-    assert "no engine has decided its enqueue yet" in running.run("job", "default/never-there").stderr
+def test_a_missing_job_is_explained(running: Installation) -> None:
+    assert "It was never enqueued" in running.run("job", "default/never-there").stderr
     assert "until an engine decides it" in running.run("history", "default/never-there", LOG).stderr
 
 

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 from tests.log.memory import MemoryLog, MemoryStore
 from tests.providers import waiting
 
+from tidelog.core.changelog import InputPositions, position_change
 from tidelog.core.decide import decide
 from tidelog.core.decision import OutgoingReply
 from tidelog.core.state.partition import PartitionState
@@ -90,6 +91,9 @@ class CoreEngine:
                     and output.to is not None
                     and not self.loses(output.answer)
                 ]
+            for partition, offset in {each.partition: each.offset for each in records}.items():
+                key, position = position_change(self._states[partition], InputPositions(offset + 1, 0))
+                answers.append(NewRecord(TOPICS.state, partition, key.encode(), position))
             await producer.append(answers, timeout=5)
 
 

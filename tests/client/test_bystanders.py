@@ -77,7 +77,6 @@ async def test_the_lost_reply_to_an_enqueue_that_has_returned_keeps_a_client_rea
 ):
     for name in ("_MAX_LEAD_SECONDS", "_OVERDUE_SECONDS"):
         monkeypatch.setattr(unconfirmed, name, 3_600)
-    monkeypatch.setattr("tidelog.client.sending.dispatcher._NEW_KEY_SECONDS", 3_600)
     await client.enqueue("x")
     engine.lose(1)
     job_id = await client.enqueue("x")

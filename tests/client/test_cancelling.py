@@ -10,6 +10,7 @@ import pytest
 
 from tidelog import App, CallFailed, JobContext, Retry, Signal, Snooze, StrictContext
 from tidelog.client.errors import ProjectionBehind
+from tidelog.client.freshness import Writes
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
@@ -307,18 +308,25 @@ async def test_a_job_that_always_changes_first_is_reported(monkeypatch):
         assert (result.matched, result.changed, result.skipped) == (1, 1, ((job_id, "Changed"),))
 
 
+def fall_behind_once(monkeypatch, condition):
+    """Let the tables stop showing the client's own writes once the condition holds."""
+    showing = Reads.showing
+
+    async def showing_or_behind(reads, writes, *arguments, **options):
+        if writes in {Writes.OWN_DECIDED, Writes.OWN_ACCEPTED} and condition():
+            raise ProjectionBehind(0, 1)
+        return await showing(reads, writes, *arguments, **options)
+
+    monkeypatch.setattr(Reads, "showing", showing_or_behind)
+
+
 @pytest.mark.parametrize("is_chain", [False, True])
 async def test_a_cancel_does_what_it_can_without_the_projector_and_then_raises(monkeypatch, is_chain):
-    async def catch_up(*_):
-        if len(live(h)) < 6:
-            raise ProjectionBehind(0, 1)
-        return 1
-
     async with Harness(app) as h:
         ids = []
         for delay in range(6, 0, -1):  # the list begins with the parents
             ids.append(await h.enqueue(waits.job(), delay=delay, parents=ids[-1:] if is_chain else []))
-        monkeypatch.setattr(Reads, "catch_up", catch_up)
+        fall_behind_once(monkeypatch, lambda: len(live(h)) < 6)
         with pytest.raises(ProjectionBehind, match="may have missed jobs, so repeat it") as behind:
             await h.client.jobs().cancel()
         assert (behind.value.result.done, live(h)) == (6, set())
@@ -326,20 +334,15 @@ async def test_a_cancel_does_what_it_can_without_the_projector_and_then_raises(m
 
 @pytest.mark.parametrize("limit", [1, 2, 7])
 async def test_a_cancel_in_calls_finishes_while_the_tables_stand_still(monkeypatch, limit):
-    async def catch_up(*_):
-        if len(live(h)) < 12:
-            raise ProjectionBehind(0, 1)
-        return 1
-
     async with Harness(app) as h:
         for _ in range(3):
             ids = []
             for delay in range(4, 0, -1):
                 ids.append(await h.enqueue(waits.job(), delay=delay, parents=ids[-1:], mode="OnAnyTerminal"))
-        model = await h.client.reads.model()
+        model = await h.client.reads.showing(Writes.NONE)
         stale = deepcopy(model._engine.current_ledger())  # noqa: SLF001
         monkeypatch.setattr(model, "_engine", SimpleNamespace(ledger=stale, current_ledger=lambda: stale))
-        monkeypatch.setattr(Reads, "catch_up", catch_up)
+        fall_behind_once(monkeypatch, lambda: len(live(h)) < 12)
         done, after = [], None
         while (after or not done) and len(done) < 20:
             try:

@@ -44,7 +44,7 @@ def lookups(monkeypatch):
         asked.append(partition)
         return end_of_events(log, topic, partition)
 
-    monkeypatch.setattr("tidelog.client.client.end_of_events", count)
+    monkeypatch.setattr("tidelog.client.freshness.end_of_events", count)
     return asked
 
 

@@ -3,107 +3,30 @@
 import asyncio
 import logging
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import pytest
 from tests.at_work import BOUND
-from tests.one_process import OnRealLog
+from tests.client.stalling import BESIDE, FAR, HOUR, NEAR, PARTITIONS, Site
 from tests.providers.waiting import until
 
 from tidelog import (
     InvalidCommand,
     JobContext,
-    NewJob,
     ObserverContext,
     PayloadTooLarge,
     ProjectionBehind,
     ReplyTimeout,
     Signal,
-    WaitTimeout,
 )
-from tidelog.client.freshness import EnqueueCatchUp, LogEnds
-from tidelog.client.methods import reading
-from tidelog.client.sending import dispatcher, unconfirmed
+from tidelog.client.sending import unconfirmed
 from tidelog.core.rules import creation
+from tidelog.inspection import lag
+from tidelog.inspection.undecided import UndecidedWrites
 from tidelog.log.command_headers import CAN_WAIT
 from tidelog.log.port import LogUnavailable, TopicPartition
 from tidelog.roles.engine import intake
-from tidelog_events.codec import values_in
-from tidelog_events.identity import key_age, partition_of
-from tidelog_events.jsontext import loads
-
-PARTITIONS = 2
-HOUR = 3_600
-NEAR = "near"
-FAR = next(queue for queue in "abcdefgh" if partition_of(queue, PARTITIONS) != partition_of(NEAR, PARTITIONS))
-BESIDE = next(
-    queue for queue in "abcdefgh" if partition_of(queue, PARTITIONS) == partition_of(NEAR, PARTITIONS)
-)
-
-
-class Site(OnRealLog):
-    """An installation whose engine can freeze before its commits, or lose its replies."""
-
-    loses_replies = False
-
-    def engine(self):
-        self._frozen = set()
-        open_writer = self.log.writer
-
-        async def writer(transactional_id, **options):
-            opened = await open_writer(transactional_id, **options)
-            append = opened.append
-
-            async def commit(records, *, timeout):
-                await until(lambda: transactional_id not in self._frozen, 4 * BOUND)
-                if self.loses_replies:
-                    records = [record for record in records if record.topic != self.topics.replies]
-                await append(records, timeout=timeout)
-
-            opened.append = commit
-            return opened
-
-        self.log.writer = writer
-        return super().engine()
-
-    @asynccontextmanager
-    async def frozen(self, queue=NEAR, client=None):
-        """Freeze the partition of a queue, just after its engine has replied to a client."""
-        await (client or self.client).enqueue("awaited", queue=queue, key="awaited", delay=HOUR)
-        self._frozen.add(self.topics.transactional_id(partition_of(queue, PARTITIONS)))
-        try:
-            yield
-        finally:
-            self._frozen.clear()
-
-    async def values(self, topic):
-        """All messages of a topic."""
-        found = []
-        for partition in range(await self.log.partitions(topic)):
-            source = TopicPartition(topic, partition)
-            end = await self.log.end_offset(source)
-            reader = await self.log.reader({source: 0})
-            while reader.position(source) < end:
-                records = await reader.read(max_records=1_000, timeout=0.1)
-                found += [loads(value) for record in records for value in values_in(record.value)]
-            await reader.close()
-        return found
-
-    async def pings(self):
-        """How many heartbeats without leases were sent. Only reads send those."""
-        commands = await self.values(self.topics.commands)
-        return len([each for each in commands if each["type"] == "heartbeat" and not each["leases"]])
-
-    async def started(self, read):
-        """Start a read, and return its task once the read has ended or has asked the engine."""
-        before = await self.pings()
-        task = asyncio.ensure_future(read)
-
-        async def has_ended_or_asked():
-            return task.done() or await self.pings() > before
-
-        await until(has_ended_or_asked, BOUND)
-        return task
+from tidelog_events.identity import partition_of
 
 
 @pytest.fixture
@@ -115,7 +38,6 @@ def installed_schemas():
 def long_lead(monkeypatch):
     """A busy machine can take more than the default second from one line of a test to the next."""
     monkeypatch.setattr(unconfirmed, "_MAX_LEAD_SECONDS", HOUR)
-    monkeypatch.setattr(dispatcher, "_NEW_KEY_SECONDS", HOUR)
 
 
 @pytest.fixture
@@ -179,30 +101,13 @@ async def test_only_an_enqueue_that_no_state_can_refuse_goes_ahead(site):
     assert await ids_of(client.jobs(wire_name="job")) == {*returned}
 
 
-async def test_a_job_waits_for_its_reply_if_its_key_is_too_old_for_others_to_look_for_it(site, monkeypatch):
-    job = NewJob("job", queue=NEAR)
-    await until(lambda: key_age(job.job_id, time.time()) > 0.01, BOUND)
-    monkeypatch.setattr(dispatcher, "_NEW_KEY_SECONDS", 0.01)
-    async with site.frozen():
-        with pytest.raises(ReplyTimeout):
-            await site.client.enqueue(job, timeout=0.3)
-
-
-async def test_a_read_looks_for_a_job_with_a_new_key_no_longer_than_its_timeout(site, monkeypatch):
-    monkeypatch.setattr("tidelog_projections.projection._NEW_SECONDS", HOUR)
-    job_id = NewJob("unsent").job_id
-    async with asyncio.timeout(BOUND):
-        assert await site.client.get(job_id, timeout=0.1) is None
-        with pytest.raises(WaitTimeout):
-            await site.client.wait(job_id, timeout=0.1)
-
-
-async def test_a_failure_of_the_log_is_not_blamed_on_the_engine():
-    async def ping(_):
+async def test_a_failure_of_the_log_is_not_blamed_on_the_engine(site, monkeypatch):
+    async def refuse(*_):
         raise LogUnavailable("The log refuses connections.")
 
+    monkeypatch.setattr(UndecidedWrites, "wait", refuse)
     with pytest.raises(LogUnavailable, match="refuses connections"):
-        await EnqueueCatchUp(None, LogEnds(ping), lambda: 1).of_all_clients(None, time.monotonic(), BOUND)
+        await site.client.get(f"{NEAR}/missing")
 
 
 async def test_the_first_enqueue_of_a_client_in_each_partition_waits(site):
@@ -246,7 +151,7 @@ async def by_rerun(client, job_id):
 
 @pytest.mark.parametrize("read", [by_get, in_its_queue, among_all, by_dry_run, by_why, by_timeline, by_rerun])
 async def test_a_caller_reads_its_own_enqueue(site, read, monkeypatch):
-    monkeypatch.setattr(reading, "_WHY_SECONDS", BOUND)
+    monkeypatch.setattr(lag, "FRESH_SECONDS", BOUND)
     async with site.frozen():
         job_id = await site.client.enqueue("plain", queue=NEAR)
         finding = await site.started(read(site.client, job_id))
@@ -295,7 +200,7 @@ async def test_only_reads_that_may_lack_an_own_job_need_the_engine(site):
         job_id = await client.enqueue("plain", queue=NEAR)
 
         assert (await client.get(earlier)).state == "Scheduled"
-        assert await client.get(f"{NEAR}/missing") is None
+        assert await client.get(f"{FAR}/missing") is None
         assert await ids_of(client.jobs(queue=FAR)) == {far}
         assert await ids_of(client.jobs(queue=BESIDE)) == {beside}
         assert (await client.jobs(queue=BESIDE).cancel(dry_run=True)).matched == 1

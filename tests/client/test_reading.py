@@ -129,7 +129,7 @@ async def reader(log: ProbedLog, table: Table) -> AsyncIterator[Client]:
 async def test_get_waits_until_postgres_shows_own_commands(reader: Client, table: Table) -> None:
     await reader.enqueue("x", key="before")
     job_id = await reader.enqueue("x", key="k")
-    assert await reader.get("c/unknown") is None  # nothing was sent to its partition
+    assert await reader.schedules("c") == []  # nothing was sent to its partition
     assert table.waits == []
     with pytest.raises(ProjectionBehind, match="tidelog projector"):
         await reader.get(job_id, timeout=0.05)

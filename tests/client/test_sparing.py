@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tidelog import App, CancelJob, Retry, StrictContext
+from tidelog.client.freshness import Writes
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
 from tidelog_postgres.paging import read_cursor
 from tidelog_projections.read.jobs import JobFilter
@@ -143,7 +144,7 @@ async def test_a_cancel_in_calls_counts_each_saga_and_its_child_once(h):
 
 async def test_a_cancel_in_calls_gets_past_a_saga_whose_undo_it_cannot_recognise(h, monkeypatch):
     """A database role may lack the right to read the callers of jobs."""
-    monkeypatch.setattr(await h.client.reads.model(), "having", AsyncMock(return_value=set()))
+    monkeypatch.setattr(await h.client.reads.showing(Writes.NONE), "having", AsyncMock(return_value=set()))
     await enqueue(h, order.job(0, gives_up=True))
     assert (await in_calls(h.client.jobs().cancel, limit=1))["done"] == 2
 
@@ -214,7 +215,7 @@ async def test_with_a_small_limit_spared_jobs_are_still_read_in_whole_pages(h, n
         )
     down.discard("shop")
     await enqueue(h, **change("hat", 24))
-    model = await h.client.reads.model()
+    model = await h.client.reads.showing(Writes.NONE)
     monkeypatch.setattr(model, "page", page := AsyncMock(wraps=model.page))
     result = await getattr(h.client.jobs(queue=h.job(wanted).queue), name)(limit=1)
     assert result.done == 1

@@ -8,7 +8,7 @@ from tests.at_work import BOUND, at_work
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
-from tidelog.cli.common import catch_up
+from tidelog.cli.common import open_tables
 from tidelog.inspection.lag import seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord
@@ -27,6 +27,11 @@ async def find_lag(settings: Settings, projection: Projection) -> float:
     now = Instant(parse_instant("2026-01-01T00:00:10Z"))
     async with await open_log(settings.log) as log:
         return await seconds_behind(log, settings.topics.transitions, await projection.positions(), now)
+
+
+async def read_as_a_command(settings: Settings) -> None:
+    async with open_tables(settings):
+        pass
 
 
 async def write_event(settings: Settings) -> None:
@@ -61,7 +66,7 @@ async def test_only_missing_events_are_reported(
         await abort_a_transaction(settings)
         async with await open_log(settings.log) as log, at_work(Projector(log, settings.topics, projection)):
             await projection.wait_for_offset(Partition(0), 21, timeout=BOUND)
-            await catch_up(settings, projection, None)
+            await read_as_a_command(settings)
         assert capsys.readouterr().err == ""
         await write_event(settings)
         past_the_event = EventBatch(Partition(0), [], next_offset=22)  # before its marker
@@ -70,6 +75,6 @@ async def test_only_missing_events_are_reported(
         assert await find_lag(settings, projection) == 0
         await write_event(settings)
         await abort_a_transaction(settings)
-        await catch_up(settings, projection, None)
+        await read_as_a_command(settings)
         assert await find_lag(settings, projection) == 10
-    assert f"behind the log {settings.log} (partitions: 0)" in capsys.readouterr().err
+    assert f"behind the log {settings.log} (partition 0)" in capsys.readouterr().err

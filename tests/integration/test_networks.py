@@ -18,7 +18,7 @@ from tidelog import App, NewJob, StrictContext
 from tidelog.admin.doctor.engines import check_clocks
 from tidelog.admin.doctor.findings import CheckContext
 from tidelog.client.client import Client
-from tidelog.inspection.lag import projection_lags, wait_until_fresh
+from tidelog.inspection.lag import end_of_events, projection_lags
 from tidelog.log.address import open_log
 from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown, TopicPartition
 from tidelog.log.tail import newest_records
@@ -33,6 +33,15 @@ from tidelog_projections.tables.position import ProjectionPosition
 
 TWO_MBIT = 250_000
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress of a transfer")
+
+
+async def is_behind(log, topics, projection) -> bool:
+    """Whether the tables do not catch up with the log within seconds."""
+    for partition in range(await log.partitions(topics.transitions)):
+        end = await end_of_events(log, topics.transitions, partition)
+        if not await projection.wait_for_offset(partition, end, timeout=2):
+            return True
+    return False
 
 
 @pytest.fixture(params=["postgres", "kafka"])
@@ -269,7 +278,7 @@ async def test_doctor_and_why_work_with_few_connections(near, proxy, postgres_ds
         ):
             waiting, ended = await client.enqueue_many(jobs(2), timeout=120)
             await client.cancel(ended)
-            while await wait_until_fresh(near, topics.transitions, projection, None):
+            while await is_behind(near, topics, projection):
                 pass
             proxy.delay = 0.02
             for limit, words, expected in [
@@ -314,7 +323,7 @@ async def test_doctor_and_why_take_few_round_trips_with_many_partitions(near, pr
         Client.open(near, topics) as client,
     ):
         job_id, *_ = await client.enqueue_many(jobs(96), timeout=120)
-        while await wait_until_fresh(near, topics.transitions, projection, None):
+        while await is_behind(near, topics, projection):
             pass
         settings = {
             "TIDELOG_LOG": proxy.dsn,

@@ -10,6 +10,7 @@ import pytest
 from tests.providers.waiting import wait_until
 
 from tidelog import App, Settings
+from tidelog.client.freshness import Writes
 from tidelog_events.identity import partition_of
 
 FRONTS = ["python", "command", "api", "page", "ticked"]
@@ -119,7 +120,7 @@ def test_a_repeated_cancel_spares_the_undos_that_the_first_has_started(client, a
 async def address_of_tables(site):
     address = site.installation.variables["TIDELOG_POSTGRES"]
     async with App(Settings(log=address, postgres=address)).client() as client:
-        return (await client.reads.model()).address
+        return (await client.reads.showing(Writes.NONE)).address
 
 
 @pytest.mark.usefixtures("worker")

@@ -143,7 +143,7 @@ async def test_no_response_and_no_log_has_a_password_or_a_stack_trace(
         assert PRIVATE not in caplog.text
         assert token not in caplog.text
 
-        monkeypatch.setattr(Connections, "projection", lambda _: 1 / 0)
+        monkeypatch.setattr(Connections, "tables", lambda *_: 1 / 0)
         for accepted in ("application/json", "text/html"):
             broken = await client.get("/queues", headers={"Accept": accepted})
             assert broken.status_code == 500

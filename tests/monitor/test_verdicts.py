@@ -15,6 +15,7 @@ from tests.providers.proxy import Link
 from tidelog import App
 from tidelog.admin.doctor.queues import judge_failing
 from tidelog.cli.admin import initialise
+from tidelog.client.freshness import Writes
 from tidelog.monitor.app import Access, monitor_app
 from tidelog.settings import Settings
 from tidelog.util.clock import wall_clock
@@ -123,7 +124,7 @@ async def test_an_open_page_says_that_postgres_is_frozen(settings) -> None:
         monitor = monitor_of(settings.model_copy(update={"postgres": link.dsn}))
 
         async def render() -> str:
-            await (await monitor.state.connections.projection()).positions()
+            await (await monitor.state.connections.tables(Writes.NONE)).positions()
             return "green"
 
         stream = monitor.state.live.stream("page", "ann", render, str, interval=0.1)

@@ -8,12 +8,11 @@ from tests.at_work import at_work
 from tests.projections.log import BOUND, TOPICS, log_of, reach, until, write
 from tests.projections.story import JOB, Story
 from tests.providers.postgres import in_database
+from tests.providers.waiting import until as until_found
 
-from tidelog import NewJob
-from tidelog.inspection.lag import wait_until_fresh
+from tidelog.inspection.lag import end_of_events
 from tidelog.roles.projector import Projector
 from tidelog.util.clock import cancel_and_wait
-from tidelog_events.identity import follow_up_key, random_key
 from tidelog_events.instants import Instant
 from tidelog_projections.projection import Projection
 from tidelog_projections.wakeups import Listener
@@ -70,10 +69,8 @@ async def test_events_are_written_after_the_delay_and_a_backlog_at_once(projecti
         await until(lambda: projector.counters.records == 5)
 
 
-@pytest.mark.parametrize("read", ["job", "position", "end", "command line"])
-async def test_a_reader_wakes_the_projector(projection, tables, dsn, read, monkeypatch):
-    monkeypatch.setattr("tidelog_projections.projection._HELD_SECONDS", BOUND)
-    monkeypatch.setattr("tidelog.inspection.lag.FRESH_SECONDS", BOUND)
+@pytest.mark.parametrize("read", ["job", "position", "end", "offset"])
+async def test_a_reader_wakes_the_projector(projection, tables, dsn, read):
     story = ended_job()
     log = await log_of(story)
     async with (
@@ -85,30 +82,16 @@ async def test_a_reader_wakes_the_projector(projection, tables, dsn, read, monke
         await holding(tables)
         match read:
             case "job":
-                assert await reader.job("default/missing") is None
+                await until_found(lambda: reader.job(JOB), BOUND)
             case "position":
                 await reach(reader, story)
             case "end":
                 await reader.wait_terminal(JOB, timeout=BOUND)
             case _:
-                await wait_until_fresh(log, TOPICS.transitions, reader, None)
+                assert await reader.wait_for_offset(
+                    0, await end_of_events(log, TOPICS.transitions, 0), timeout=BOUND
+                )
         assert await tables.tuples("SELECT state FROM jobs") == [("Cancelled",)]
-
-
-@pytest.mark.parametrize("key", [None, follow_up_key("default/parent")], ids=["enqueued", "follow-up"])
-async def test_a_job_with_a_new_key_is_found_although_its_engine_decides_it_later(
-    projection, monkeypatch, key
-):
-    monkeypatch.setattr("tidelog_projections.projection._NEW_SECONDS", BOUND)
-    job_id, story = NewJob("work", key=key).job_id, ended_job()
-    log = await log_of(story)
-    async with at_work(Projector(log, TOPICS, projection)):
-        reading = asyncio.create_task(projection.job(job_id))
-        assert await projection.job("default/missing") is None
-        assert await projection.job(f"default/{random_key(YEAR_2020, bytes(7))}") is None
-        story.enqueue(job_id)
-        write(log, story)
-        assert (await reading).job_id == job_id
 
 
 @pytest.mark.parametrize("hurries", [False, True])

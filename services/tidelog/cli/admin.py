@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidelog.admin.doctor.checks import CHECKS
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import print_json, print_line, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.cli.progress import TERMINAL
 from tidelog.runtime import initialising
-from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.connections import open_log, open_projection  # noqa: TID251
 from tidelog.runtime.reporting import rebuild_and_report
 from tidelog_postgres.errors import ProjectionRefused
 
@@ -113,16 +113,22 @@ def _parse_checks(only: str | None) -> Sequence[str]:
 
 async def workers(as_json: JsonOption = False) -> None:
     """List workers active in the last 7 days, most recently seen first."""
-    from tidelog.inspection.active_workers import NO_WORKERS, all_active_workers
+    from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, all_active_workers
     from tidelog.util.clock import wall_clock
     from tidelog.util.formatting import ago
+    from tidelog.util.together import meanwhile
+    from tidelog_events.errors import TidelogError
 
-    settings, active = read_settings(), NO_WORKERS
-    async with open_projection(settings) as projection:
-        if await catch_up(settings, projection, None):
+    async def read_active() -> ActiveWorkers:
+        try:
             async with open_log(settings) as log:
-                active = await all_active_workers(log, settings.topics)
-        now = wall_clock()
+                return await all_active_workers(log, settings.topics)
+        except TidelogError:  # `open_tables` prints that the log cannot be read
+            return NO_WORKERS
+
+    settings = read_settings()
+    async with meanwhile(read_active()) as reading, open_tables(settings) as projection:
+        active, now = await reading, wall_clock()
         found = active.join(await projection.workers(), now)
     if as_json:
         print_json({"workers": found})

@@ -1,5 +1,7 @@
 """What commands share: the settings, addresses for messages, the wait for current tables, and `one_call`."""
 
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from tidelog.cli.console import print_message, print_result
@@ -8,11 +10,13 @@ from tidelog.runtime.connections import open_client, open_log
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
     from tidelog.client.client import Client
+    from tidelog.client.freshness import Subject
+    from tidelog.client.reading import Reads
     from tidelog.settings import Settings
-    from tidelog_events.identity import QueueName
+    from tidelog_events.identity import JobId
     from tidelog_events.states import JobState
     from tidelog_projections.projection import Projection
 
@@ -33,37 +37,75 @@ def without_password(address: str) -> str:
     return shown(address)
 
 
-async def catch_up(settings: Settings, projection: Projection, queue: QueueName | None) -> bool:
-    """Wait until Postgres has caught up with the log, for one queue or for all.
+@asynccontextmanager
+async def open_reads(settings: Settings, *, retries: bool = True) -> AsyncIterator[Reads[Projection]]:
+    """The door through which commands read the tables. It connects to the log when a read needs that."""
+    from tidelog.client.freshness import Freshness
+    from tidelog.client.lazy_projection import LazyProjection
+    from tidelog.client.reading import Reads
+    from tidelog.util.lazy import Lazy
+    from tidelog_projections.projection import Projection
 
-    After two seconds, or without the log, it prints that the result may be outdated. Returns whether the log
-    can be read.
+    connect = partial(Projection.connect, settings.postgres)
+    postgres = LazyProjection(connect if retries else partial(connect, retry_seconds=0))
+    log = Lazy(partial(open_log, settings))
+    catch_up = Freshness(postgres.open, log.get, settings.topics, settings.outboxes)
+    async with AsyncExitStack() as stack:
+        for part in (postgres, log, catch_up):
+            stack.push_async_callback(part.close)
+        yield Reads(postgres.open, catch_up)
+
+
+@asynccontextmanager
+async def open_tables(
+    settings: Settings,
+    about: Subject = None,
+    *,
+    with_subject: Callable[[Projection], Awaitable[object]] | None = None,
+    retries: bool = True,
+) -> AsyncIterator[Projection]:
+    """The tables, once they show all that engines have decided about one job, one queue, or all.
+
+    After two seconds, or without the log, it prints that the result may be outdated. But if the tables then
+    lack the command's subject, it waits or raises, as `Reads.find` does. `with_subject` looks that subject
+    up, unless it is the job that the command is `about`.
     """
-    from tidelog.inspection.lag import wait_until_fresh
+    from tidelog.client.errors import ProjectionBehind
+    from tidelog.client.freshness import Writes
+    from tidelog.inspection import lag
+    from tidelog_events.identity import JobId
 
-    try:
-        async with open_log(settings) as log:
-            behind = await wait_until_fresh(log, settings.topics.transitions, projection, queue)
-    except TidelogError as error:
-        print_message(f"tidelog: the result may be outdated, because the log cannot be read: {error}")
-        return False
-    if behind:
-        print_message(
-            "tidelog: the result may be outdated: Postgres is behind the log "
-            f"{without_password(settings.log)} (partitions: {', '.join(map(str, behind))}). Check that "
-            "`tidelog projector` runs."
-        )
-    return True
+    if about is not None and "/" in about:
+        with_subject = partial(_job_or_archived, job_id=JobId(about))
+    async with open_reads(settings, retries=retries) as reads:
+        projection = await reads.showing(Writes.NONE)
+        try:
+            await reads.showing(Writes.ALL_DECIDED, about, lag.FRESH_SECONDS)
+        except ProjectionBehind as error:
+            print_message(
+                "tidelog: the result may be outdated: Postgres is behind the log "
+                f"{without_password(settings.log)} (partition {error.partition}). Check that "
+                "`tidelog projector` runs."
+            )
+        except TidelogError as error:
+            print_message(f"tidelog: the result may be outdated, because the log cannot be read: {error}")
+        if with_subject is not None:
+            await reads.find(Writes.NONE, about, with_subject, lag.SEARCH_SECONDS)
+        yield projection
+
+
+async def _job_or_archived(projection: Projection, job_id: JobId) -> object:
+    from tidelog_projections.read.archive import newest_archived
+
+    return await projection.job(job_id) or await projection.read(newest_archived, job_id)
 
 
 async def current_state(settings: Settings, job_id: str) -> JobState | None:
     """The state of a job, to tell why a command had no effect. None too if Postgres cannot be read."""
     from tidelog_events.identity import JobId, queue_of
-    from tidelog_projections.projection import Projection
 
     try:
-        async with await Projection.connect(settings.postgres, retry_seconds=0) as projection:
-            await catch_up(settings, projection, queue_of(JobId(job_id)))
+        async with open_tables(settings, queue_of(JobId(job_id)), retries=False) as projection:
             job = await projection.job(JobId(job_id))
     except TidelogError, OSError:
         return None

@@ -10,7 +10,7 @@ from tidelog.cli.console import print_json, print_line, print_message, print_res
 from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import ActorOption, AppArgument, JsonOption, TimeoutOption
-from tidelog.runtime.connections import open_projection
+from tidelog.runtime.connections import open_projection  # noqa: TID251
 from tidelog.util.formatting import plural
 
 if TYPE_CHECKING:

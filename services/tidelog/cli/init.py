@@ -9,7 +9,7 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.move import move_if_in_postgres
 from tidelog.cli.options import JsonOption
-from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.connections import open_log, open_projection  # noqa: TID251
 from tidelog.runtime.initialising import has_log_in_postgres
 
 if TYPE_CHECKING:

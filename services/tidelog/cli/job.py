@@ -1,12 +1,11 @@
 """Commands about one job: `job`, `batch`, `history` and `why`."""
 
 from collections.abc import Mapping
-from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_reads, open_tables, read_settings
 from tidelog.cli.console import (
     console,
     format_time,
@@ -19,10 +18,10 @@ from tidelog.cli.console import (
     truncate,
 )
 from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
-from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
+from tidelog.cli.exits import CommandFailed, ExitCode, Unreachable, UsageError
 from tidelog.cli.filters import given_filters, with_period_filters
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
-from tidelog.runtime.connections import open_client, open_log, open_projection
+from tidelog.runtime.connections import open_client, open_log
 from tidelog.util.formatting import AFTER_CALL, due_after_call, first_few
 from tidelog.util.shell import suggest
 from tidelog_events.instants import LAST_INSTANT
@@ -42,12 +41,10 @@ async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption 
     """Show a job with its parents, its last error and the traceback. With --app, it is decrypted."""
     from tidelog.admin.views import job_view
     from tidelog.client.building.checking import check_job_id
-    from tidelog_events.identity import queue_of
 
     settings, encryption = settings_and_encryption(app)
     valid_id = check_job_id(job_id)
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(valid_id))
+    async with open_tables(settings, valid_id) as projection:
         found = await projection.diagnose(valid_id, with_steps=False)
     found, undecryptable = await decrypted(found, encryption, settings)
     view = job_view(found)
@@ -73,7 +70,6 @@ async def batch(
 ) -> None:
     """Show the progress of a batch: its members, and how they ended."""
     from tidelog.client.building.checking import check_job_id
-    from tidelog_events.identity import queue_of
     from tidelog_events.wire import to_wire
 
     settings = read_settings()
@@ -83,8 +79,7 @@ async def batch(
             await client.close_batch(valid_id, actor=actor, timeout=timeout)
         print_result("Closed", {"job_id": valid_id}, as_json=as_json)
         return
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(valid_id))
+    async with open_tables(settings, valid_id) as projection:
         found = await projection.diagnose(valid_id, with_steps=False)
     if found.job is None or found.job.batch is None:
         raise CommandFailed("NotFound", f"There is no batch {valid_id!r}.")
@@ -142,15 +137,15 @@ def job_not_found(job_id: JobId) -> CommandFailed:
     """The error for an id that Postgres does not have."""
     return CommandFailed(
         "NotFound",
-        f"There is no job {job_id!r}. It was never enqueued, no engine has decided its enqueue yet, or it "
-        f"was purged after it ended. `tidelog doctor` shows if an engine is behind. To search the log: "
-        f"{suggest('history', job_id, from_log=True)}.",
+        f"There is no job {job_id!r}. It was never enqueued, an engine has refused it, or it was purged "
+        f"after it ended. To search the log: {suggest('history', job_id, from_log=True)}.",
     )
 
 
 async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     """Explain why a job is not running. If it has started or ended, also where its time went."""
     from tidelog.client.building.checking import check_job_id
+    from tidelog.client.reading import tables_to_explain
     from tidelog.explain.why import ReasonCode
     from tidelog.explain.why.asking import ask_why_and_timeline
     from tidelog.util.together import meanwhile
@@ -158,19 +153,24 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     settings = read_settings()
     valid_id = check_job_id(job_id)
     async with (
-        AsyncExitStack() as stack,
-        meanwhile(stack.enter_async_context(open_projection(settings))) as opening,
+        open_reads(settings) as reads,
+        meanwhile(tables_to_explain(reads, valid_id)) as opening,
+        open_log(settings) as log,
     ):
-        log, projection = await stack.enter_async_context(open_log(settings)), await opening
-        answer, timeline = await ask_why_and_timeline(log, settings.topics, projection, valid_id)
+        projection, behind = await opening
+        answer, timeline = await ask_why_and_timeline(
+            log, settings.topics, projection, valid_id, behind=behind
+        )
+    may_arrive = answer.has(ReasonCode.MAY_ARRIVE)
     exists = answer.state is not None or answer.has(ReasonCode.PURGED)
     if as_json:
         print_json({**answer.to_json(), "timeline": None if timeline is None else timeline.to_json()})
         if not exists:
-            raise typer.Exit(ExitCode.FAILED)
+            raise typer.Exit(ExitCode.UNREACHABLE if may_arrive else ExitCode.FAILED)
         return
     if not exists:
-        raise CommandFailed("NotFound", " ".join(reason.sentence for reason in answer.reasons))
+        sentences = " ".join(reason.sentence for reason in answer.reasons)
+        raise Unreachable(sentences) if may_arrive else CommandFailed("NotFound", sentences)
     if answer.state is not None:
         print_line(f"{answer.job_id} is {answer.state}.")
     for reason in answer.reasons:
@@ -239,10 +239,8 @@ async def _history_of_period(
 
 async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: bool) -> None:
     from tidelog.admin.views import history_view
-    from tidelog_events.identity import queue_of
 
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(job_id))
+    async with open_tables(settings, job_id) as projection:
         transitions = await projection.history(job_id)
         if not transitions and await projection.job(job_id) is None:
             raise job_not_found(job_id)

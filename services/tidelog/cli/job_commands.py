@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, one_call, read_settings
+from tidelog.cli.common import one_call, open_tables, read_settings
 from tidelog.cli.console import (
     format_tags,
     format_time,
@@ -33,7 +33,7 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.cli.queues import check_queue
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.connections import open_client
 from tidelog.util.formatting import due_after_call
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.states import DependencyMode
@@ -204,8 +204,7 @@ async def jobs(
         test = payload_test(arguments) if arguments else None
     except InvalidCommand as error:
         raise UsageError(f"--{error.field}: {error.message}.") from None
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, filters.queue)
+    async with open_tables(settings, filters.queue) as projection:
         if archived:
             purged = await projection.read(archive.page, filters, limit=limit, after=after)
             views = [archived_job_view(job) for job in purged.jobs]

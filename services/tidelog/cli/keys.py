@@ -4,12 +4,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption, duration_option
 from tidelog.cli.queues import check_queue
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.connections import open_client
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import span
 from tidelog_events.identity import ALL_QUEUES, QueueName
@@ -108,8 +108,7 @@ async def _list(settings: Settings, queue: QueueName, key: str | None, top: int,
     from tidelog_projections.read.keys import busiest_keys
     from tidelog_projections.read.queues import loads
 
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, None if queue == ALL_QUEUES else queue)
+    async with open_tables(settings, None if queue == ALL_QUEUES else queue) as projection:
         now = wall_clock()
         if queue != ALL_QUEUES and not await projection.read(loads, now, queue):
             raise UsageError(f"There is no queue {queue}. It appears when its first job is enqueued.")

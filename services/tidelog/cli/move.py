@@ -11,7 +11,7 @@ from tidelog.cli.console import print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
 from tidelog.cli.progress import TERMINAL, ProgressBar
-from tidelog.runtime.connections import open_projection
+from tidelog.runtime.connections import open_projection  # noqa: TID251
 from tidelog.runtime.initialising import check_topics, create_outbox, has_log_in_postgres
 from tidelog.runtime.stopping import stop_on_signals
 

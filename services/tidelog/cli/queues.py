@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, current_state, read_settings
+from tidelog.cli.common import current_state, open_reads, open_tables, read_settings
 from tidelog.cli.console import console, print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -16,7 +16,7 @@ from tidelog.cli.options import (
     TimeoutOption,
     duration_option,
 )
-from tidelog.runtime.connections import open_client, open_log, open_projection
+from tidelog.runtime.connections import open_client, open_log
 from tidelog.util.formatting import seconds
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
@@ -41,8 +41,7 @@ async def queues(as_json: JsonOption = False) -> None:
     from tidelog.admin.views import QueueView
 
     settings = read_settings()
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, None)
+    async with open_tables(settings) as projection:
         loads = await projection.queues()
     found = [QueueView.of(queue) for queue in loads]
     if as_json:
@@ -102,11 +101,12 @@ async def check_queue(settings: Settings, queue: str) -> None:
 
 async def _say_if_declared(settings: Settings, queue: str, name: LimitName, value: LimitValue) -> None:
     """Print a message if an operator has set the declared value."""
+    from tidelog.client.freshness import Writes
     from tidelog_projections.read.queues import loads
 
     with suppress(TidelogError):  # the command itself has succeeded
-        async with open_projection(settings) as projection:
-            found = await projection.read(loads, None, QueueName(queue))
+        async with open_reads(settings) as reads:
+            found = await (await reads.showing(Writes.NONE)).read(loads, None, QueueName(queue))
         if value and any(load.settings.declared.value_of(name) == value for load in found):
             print_message(
                 f"tidelog: that is the declared {name} of {queue}, so it is no override, and changes with "

@@ -22,7 +22,9 @@ from tidelog.admin.check.replay import ReplayRunner
 from tidelog.app import App
 from tidelog.cli.loading import load_app
 from tidelog.client.client import Client
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import ClientBase
+from tidelog.client.reading import Reads
 from tidelog.client.sending.exchange import Exchange
 from tidelog.roles.worker.lifespan import without_lifespan
 from tidelog_events.errors import TidelogError
@@ -102,6 +104,7 @@ async def _serve(pipe: Connection, app: App, seconds: float, with_lifespan: bool
         exchange, 1, projection=projection, encryption=app.encryption, large_values=settings
     ) as client:
         _close_stores(client, refuse)
+        client.reads = Reads(partial(client.reads.showing, Writes.NONE))  # the command has caught up
         app.override_client(client)
         async with app.lifespan(app) if with_lifespan else nullcontext() as state:
             runner = ReplayRunner(app.registry, client, state)

@@ -5,12 +5,12 @@ from typing import Annotated, Literal
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import ActorOption, TimeoutOption
 from tidelog.cli.progress import TERMINAL
-from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.connections import open_log, open_projection  # noqa: TID251
 from tidelog.runtime.reporting import rebuild_and_report
 from tidelog.util.formatting import plural
 
@@ -138,8 +138,7 @@ async def repeat_lost(timeout: TimeoutOption = 10.0) -> None:
     from tidelog.admin.move.repeat import repeat_saved
 
     settings = read_settings()
-    async with open_log(settings) as log, open_projection(settings) as projection:
-        await catch_up(settings, projection, None)
+    async with open_log(settings) as log, open_tables(settings) as projection:
         results = repeat_saved(log, settings.topics, projection, timeout)
         await _report(results, "lost_changes", "Repeated {}.", "command")
 

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.common import read_settings
+from tidelog.cli.common import open_reads, read_settings
 from tidelog.cli.console import print_json, print_message, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption
-from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.connections import open_log
 from tidelog.runtime.initialising import set_retention
 from tidelog.util.formatting import first_few, seconds
 
@@ -70,6 +70,7 @@ async def retention(
 
 async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
     """Raise `CommandFailed` if this retention would delete anything now that a reader still needs."""
+    from tidelog.client.freshness import Writes
     from tidelog.log.port import TopicPartition
     from tidelog.log.topics import letters_partition
     from tidelog.observer.status import observer_statuses
@@ -85,8 +86,9 @@ async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
     tps = [TopicPartition(topics.transitions, n) for n in range(await log.partitions(topics.transitions))]
     # In Postgres, retention waits for the readers of events.
     doomed = [await deleted(tp) if log.is_shared else range(0) for tp in tps]
-    async with open_projection(settings) as projection:
-        projected = {int(number): at.next_offset for number, at in (await projection.positions()).items()}
+    async with open_reads(settings) as reads:
+        positions = await (await reads.showing(Writes.NONE)).positions()
+    projected = {int(number): at.next_offset for number, at in positions.items()}
     needs = []
     if any(offsets and projected.get(number, 0) < offsets.stop for number, offsets in enumerate(doomed)):
         needs.append("events that the projector has not read")

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, one_call, read_settings
+from tidelog.cli.common import one_call, open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_line, print_record, print_table
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.options import ActorOption, JsonOption, ScheduleIdArgument, TimeoutOption, parse_queue
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.connections import open_client
 
 if TYPE_CHECKING:
     from tidelog_events.schedule_record import ScheduleView
@@ -27,8 +27,7 @@ async def schedules(
 
     settings = read_settings()
     queue_name = None if queue is None else parse_queue(queue)
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_name)
+    async with open_tables(settings, queue_name) as projection:
         found = await projection.schedules(queue_name)
     if as_json:
         print_json({"schedules": [to_wire(schedule) for schedule in found]})
@@ -93,8 +92,9 @@ async def schedule(schedule_id: ScheduleIdArgument, as_json: JsonOption = False)
 
     settings = read_settings()
     valid_id = check_schedule_id(schedule_id)
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(valid_id))
+    async with open_tables(
+        settings, queue_of(valid_id), with_subject=lambda tables: tables.schedule(valid_id)
+    ) as projection:
         found = await projection.schedule(valid_id)
         skips = await projection.schedule_skips(valid_id)
     if found is None:

@@ -8,9 +8,8 @@ from typing import Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import console, print_line, print_message, print_table
-from tidelog.runtime.connections import open_projection
 from tidelog.util.formatting import escape
 
 _MAX_ROWS: Final = 1_000
@@ -35,8 +34,7 @@ async def sql(
 
     settings = read_settings()
     with closing(SpooledRows()) as rows:
-        async with open_projection(settings) as projection:
-            await catch_up(settings, projection, None)
+        async with open_tables(settings) as projection:
             await projection.read(first_rows, query, None if plain else _MAX_ROWS + 1, rows)
         if plain:
             sys.stdout.writelines("\t".join(map(escape, row)) + "\n" for row in islice(rows, 1, None))

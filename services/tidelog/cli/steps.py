@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_message, print_result, print_table, truncate
 from tidelog.cli.encryption import AppOption
 from tidelog.cli.exits import CommandFailed
@@ -18,7 +18,7 @@ from tidelog.cli.options import (
     TimeoutOption,
     parse_json,
 )
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.connections import open_client
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import duration
 
@@ -32,7 +32,6 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     from tidelog.client.sending.encoding import open_codec
     from tidelog.explain.repairs import Repairs
     from tidelog.values.old_data import redacted_step
-    from tidelog_events.identity import queue_of
     from tidelog_projections.read.access import readable_notes
     from tidelog_projections.read.job_traits import job_tries
     from tidelog_projections.read.program import program
@@ -40,8 +39,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     application = None if app is None else load_app(app, needs_jobs=False)
     settings = read_settings() if application is None else application.settings
     valid_id = check_job_id(job_id)
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(valid_id))
+    async with open_tables(settings, valid_id) as projection:
         found = await projection.steps(valid_id)
         job = await projection.job(valid_id)
         notes = [] if as_json else await projection.read(readable_notes, valid_id)

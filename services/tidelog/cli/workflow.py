@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import print_json, print_line
 from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.connections import open_client
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 
 if TYPE_CHECKING:
@@ -57,8 +57,7 @@ async def workflow(
     if repair and cancel:
         raise UsageError("Use either --repair or --cancel.")
     settings = read_settings()
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, None)
+    async with open_tables(settings, with_subject=lambda tables: tables.workflow(workflow_id)) as projection:
         found = await projection.workflow(workflow_id)
     if found is None:
         raise CommandFailed("NotFound", f"No job has the workflow id {workflow_id!r}, or all were purged.")

@@ -1,32 +1,67 @@
-"""Lets the tables catch up with the log, so that a read shows what other processes have done.
+"""Whose writes a read must show, and the waits that let the tables show them.
 
-A catch-up looks up where a partition of `transitions` ends, and waits until the projector has come that far.
-The tables then show everything that had happened when the lookup began. So one catch-up serves all attempts
-that began before it, and a backlog needs one for each round of claims.
+A write only moves forwards, and `Freshness` has one wait for each of its moves:
 
-An enqueue may return before an engine has written its event. So a read that must find such jobs first waits
-for the engines.
+    an outbox --projector--> `commands` or `links` --engine--> `transitions` --projector--> the tables
+                             *accepted*                        *decided*
+
+Each wait looks up how far its source reaches now, and waits until the next process has come that far. So it
+covers all that had happened when it began, and serves all callers that came before it. A backlog of handlers
+needs one for each round of claims.
 """
 
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, suppress
+from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from tidelog.client.errors import EngineBehind, ProjectionBehind
-from tidelog.log.port import LogUnavailable
-from tidelog.util.clock import cancel_and_wait, gather
-from tidelog_events.identity import JobId, Partition, QueueName
+from tidelog.client.errors import DEFAULT_TIMEOUT, EngineBehind, OutboxBehind, ProjectionBehind
+from tidelog.client.waiting import keep_on
+from tidelog.inspection.lag import end_of_events
+from tidelog.inspection.undecided import UndecidedWrites
+from tidelog.log.port import Log, LogError, LogUnavailable
+from tidelog.log.topics import Topics
+from tidelog.util.clock import Backoff, cancel_and_wait, gather
+from tidelog_events import identity
+from tidelog_events.identity import JobId, Partition, QueueName, partition_of
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_postgres.address import shown
+from tidelog_projections.read.outbox import newest_waiting
 
 if TYPE_CHECKING:
+    from tidelog.client.sending.exchange import Exchange
     from tidelog_projections.projection import Projection
 
 _REPLY_SECONDS: Final = 0.5
-"""If the reply to an enqueue takes longer, it may be lost."""
+"""If a reply takes longer, it may be lost, or its engine may be away."""
+
+Subject: TypeAlias = JobId | QueueName | None
+"""What a read is about: one job, one queue, or all queues."""
+LastEvents: TypeAlias = dict[Partition, identity.Sequence]
+"""Writes that are known by the last event that they have caused in each partition, as replies name it."""
+
+
+class Writes(Enum):
+    """Whose writes a read must show.
+
+    A write is *accepted* once the log has its command, and *decided* once the log has its events. Most calls
+    return only after that. But an enqueue and a step may return earlier (docs/adr/0024-the-log-confirms.md),
+    and so does each enqueue by `send` or in SQL. Only accepted writes can make a read wait for an engine.
+
+    In a handler or an observer, the *own* writes also include those of everybody else before it began.
+    """
+
+    NONE = auto()
+    """The tables as they are: for a live page, or to continue a read that has waited already."""
+    OWN_DECIDED = auto()
+    OWN_ACCEPTED = auto()
+    ALL_DECIDED = auto()
+    ALL_ACCEPTED = auto()
 
 
 class _DatedEnd(NamedTuple):
@@ -80,10 +115,6 @@ def _has_failed(task: asyncio.Task[int]) -> bool:
     return task.cancelled() or task.exception() is not None
 
 
-def _one_or_all(partition: Partition | None, count: Callable[[], int]) -> list[Partition]:
-    return list(map(Partition, range(count()))) if partition is None else [partition]
-
-
 _shown_as_of: Final[defaultdict[tuple[str, str, Partition], float]] = defaultdict(lambda: -inf)
 """By the address of the tables, the topic and the partition: the latest time whose events the tables show.
 
@@ -92,41 +123,174 @@ catch-up.
 """
 
 
-class LogCatchUp:
-    """The catch-ups of one client. Where a `partition` is None, they cover all partitions.
+class Freshness:
+    """The waits of one reader. Only `Reads` calls them. Times are those of the monotonic clock.
 
     Its methods raise `ProjectionBehind` after their timeout, and the errors of the log and of Postgres.
 
     Args:
-        open_tables: returns the connection to Postgres.
-        ends: finds the ends of `topic`.
-        topic: the topic of the events.
-        partitions: returns their number, or raises `LogUnavailable`.
+        open_tables, open_log: return the connections to Postgres and to the log.
+        topics: the topic names of the installation.
+        outboxes: the databases from which enqueues are forwarded to the log.
+        exchange: sends the reader's commands, if it has any.
+        partitions: returns their number, or raises `LogUnavailable`. Without it, the log is asked.
+        loop: the event loop that keeps the connections, if other event loops may use them too.
+
+    Attributes:
+        written: the reader's own decided writes.
     """
 
     def __init__(
         self,
         open_tables: Callable[[], Awaitable[Projection]],
-        ends: LogEnds,
-        topic: str,
-        partitions: Callable[[], int],
+        open_log: Callable[[], Awaitable[Log]],
+        topics: Topics,
+        outboxes: Sequence[str],
+        *,
+        exchange: Exchange | None = None,
+        partitions: Callable[[], int] | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._open_tables = open_tables
-        self._ends = ends
-        self._topic = topic
-        self._partitions = partitions
-        self._reached: dict[Partition, int] = {}
-        """The offsets that this client has seen the tables reach. Others may have had earlier tables."""
+        def shared(look_up: Callable[[Partition], Coroutine[Any, Any, int]]) -> LogEnds:
+            return LogEnds(look_up) if loop is None else keep_on(loop, LogEnds(look_up))
 
-    async def job(
-        self, partition: Partition, job_id: JobId, since: float, timeout: float
-    ) -> JobRecord | None:
+        self.written: LastEvents = {} if exchange is None else exchange.written
+        self._open_tables = open_tables
+        self._open_log = open_log
+        self._topics = topics
+        self._topic = topics.transitions
+        self._outboxes = outboxes
+        self._exchange = exchange
+        self._count = partitions
+        self._undecided = UndecidedWrites(topics)
+        self._may_read_state = True
+        self._forwardings = shared(self._await_forwarding)
+        self._decisions = shared(self._await_decisions)
+        self._pings = shared(self._ping)
+        self._ends = shared(self._look_up_end)
+        self._reached: dict[Partition, int] = {}
+        """The offsets that this reader has seen the tables reach. Others may have had earlier tables."""
+
+    async def close(self) -> None:
+        """Cancel the waits that their callers have left."""
+        for each in (self._forwardings, self._decisions, self._pings, self._ends):
+            await each.close()
+
+    async def partitions(self, about: Subject) -> list[Partition]:
+        """The partitions that a read concerns."""
+        count = self._count() if self._count else await (await self._open_log()).partitions(self._topic)
+        if about is None:
+            return list(map(Partition, range(count)))
+        return [partition_of(about.partition("/")[0], count)]
+
+    # --- From the outboxes to the log
+
+    async def forwarded(self, since: float, timeout: float) -> None:
+        """Wait until the log has the enqueues that were committed to the outboxes at the time `since`."""
+        if self._outboxes:
+            try:
+                async with asyncio.timeout(timeout):
+                    await _outlast(self._forwardings, Partition(0), since)
+            except TimeoutError as error:
+                raise OutboxBehind(list(map(shown, self._outboxes)), timeout) from error
+
+    async def _await_forwarding(self, _: Partition) -> int:
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
+            await gather(map(self._await_outbox, self._outboxes))
+        return 0
+
+    async def _await_outbox(self, address: str) -> None:
+        from tidelog_projections.projection import Projection
+
+        async with AsyncExitStack() as stack:
+            database = await self._open_tables()
+            if database.address != shown(address):  # web processes would multiply a lasting connection
+                connecting = Projection.connect(address, max_connections=1)
+                database = await stack.enter_async_context(await connecting)
+            pauses = Backoff(0.005, _REPLY_SECONDS)
+            newest = await database.read(newest_waiting, self._topics.commands)
+            while newest is not None:
+                await asyncio.sleep(pauses.take())
+                newest = await database.read(newest_waiting, self._topics.commands, newest)
+
+    # --- From accepted to decided
+
+    async def own_decided(self, about: Subject, timeout: float) -> None:
+        """Wait for the replies to the reader's enqueues that went ahead. `written` then includes them."""
+        if self._exchange is not None:
+            began = time.monotonic()
+            if silent := await self._exchange.await_enqueues(about, min(timeout, _REPLY_SECONDS)):
+                await _await_engines(self._pings, list(silent), began, began, timeout)
+
+    async def pinged(self, about: Subject, since: float, timeout: float) -> None:
+        """Wait for the commands that were accepted at the time `since`. `written` then includes them.
+
+        This is the quickest way in a busy partition, but it needs an engine, and the right to send commands.
+        """
+        await _await_engines(self._pings, await self.partitions(about), since, time.monotonic(), timeout)
+
+    async def all_decided(self, about: Subject, since: float, timeout: float) -> None:
+        """Wait until all writes are decided that were accepted at the time `since`."""
+        await _await_engines(self._decisions, await self.partitions(about), since, time.monotonic(), timeout)
+
+    async def _await_decisions(self, partition: Partition) -> int:
+        """Read the proof from the log, which writes nothing, or else ask the engine for it.
+
+        A reader of Kafka needs connections of its own, so there a client that sends anyway asks first.
+        """
+        log = await self._open_log()
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
+            if self._may_read_state and log.is_shared and self.written:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_REPLY_SECONDS):
+                        return await self._ping(partition)
+            if self._may_read_state:
+                try:
+                    await self._undecided.wait(log, partition)
+                except LogError as error:
+                    if not error.is_denied or self._exchange is None:
+                        raise
+                    self._may_read_state = False
+                else:
+                    return 0
+            return await self._ping(partition)
+
+    async def _ping(self, partition: Partition) -> int:
+        if self._exchange is None:
+            raise RuntimeError("This reader sends no commands.")
+        return await self._exchange.ping(partition)
+
+    # --- From decided to the tables
+
+    async def projected(self, events: LastEvents, timeout: float) -> None:
+        """Wait until the tables have these events."""
+        projection = await self._open_tables()
+
+        async def reach(partition: Partition, sequence: identity.Sequence) -> None:
+            if not await projection.wait_for(partition, sequence, timeout=timeout):
+                raise ProjectionBehind(partition, timeout)
+
+        await _all([reach(*each) for each in events.items() if each[1] != identity.NO_SEQUENCE])
+
+    async def all_projected(self, about: Subject, since: float, timeout: float) -> None:
+        """Wait until the tables show all that was decided at the time `since`."""
+        projection = await self._open_tables()
+        await _all(
+            [
+                self._wait_for(projection, each, since, timeout)
+                for each in await self.partitions(about)
+                if _shown_as_of[projection.address, self._topic, each] < since
+            ]
+        )
+
+    async def job(self, job_id: JobId, since: float, timeout: float) -> JobRecord | None:
         """A job as it was at the time `since` or later. A success is final, so it needs no catch-up.
 
         The handlers of a backlog share these queries, which makes up for the cost of their catch-up. So do
         extra jobs, which start when their claim has caught up already.
         """
         projection = await self._open_tables()
+        [partition] = await self.partitions(job_id)
         has_caught_up = since <= _shown_as_of[projection.address, self._topic, partition]
         reached = self._reached.get(partition)
         job = await projection.job_as_is(job_id)
@@ -137,17 +301,7 @@ class LogCatchUp:
                 await projection.wake()  # the handler may be polling
         elif await self._wait_for(projection, partition, since, timeout) != reached:
             job = await projection.job_as_is(job_id)
-        return job or await projection.job(job_id, timeout=0)
-
-    async def wait(self, partition: Partition | None, since: float, timeout: float) -> None:
-        """Wait until the tables show what the log had at the time `since`."""
-        projection = await self._open_tables()
-        waits = [
-            self._wait_for(projection, each, since, timeout)
-            for each in _one_or_all(partition, self._partitions)
-            if _shown_as_of[projection.address, self._topic, each] < since
-        ]
-        await (waits[0] if len(waits) == 1 else gather(waits))  # a task would cost more
+        return job
 
     async def _wait_for(
         self, projection: Projection, partition: Partition, since: float, timeout: float
@@ -164,43 +318,31 @@ class LogCatchUp:
         _shown_as_of[key] = max(_shown_as_of[key], end.as_of)
         return end.offset
 
+    async def _look_up_end(self, partition: Partition) -> int:
+        return await end_of_events(await self._open_log(), self._topic, partition)
 
-class EnqueueCatchUp:
-    """Waits until the engines have decided enqueues that have returned. `Exchange.written` then has them.
 
-    Its methods raise `EngineBehind` after their timeout.
-
-    Args:
-        await_replies: `Exchange.await_enqueues`, which knows the client's own enqueues.
-        pings: shares the calls of `Exchange.ping`.
-        partitions: as in `LogCatchUp`.
-    """
-
-    def __init__(
-        self,
-        await_replies: Callable[[JobId | QueueName | None, float], Awaitable[set[Partition]]],
-        pings: LogEnds,
-        partitions: Callable[[], int],
-    ) -> None:
-        self._await_replies = await_replies
-        self._pings = pings
-        self._partitions = partitions
-
-    async def own(self, subject: JobId | QueueName | None, timeout: float) -> None:
-        """Wait for the client's enqueue of one job, for those in a queue, or for all."""
-        began = time.monotonic()
-        for each in await self._await_replies(subject, min(timeout, _REPLY_SECONDS)):
-            await self._ping(each, began, began, timeout)
-
-    async def of_all_clients(self, partition: Partition | None, since: float, timeout: float) -> None:
-        """Wait for the enqueues that had returned to any client at the time `since`."""
-        wanted = _one_or_all(partition, self._partitions)
-        began = time.monotonic()
-        await gather(self._ping(each, since, began, timeout) for each in wanted)
-
-    async def _ping(self, partition: Partition, since: float, began: float, timeout: float) -> None:
+async def _await_engines(
+    waits: LogEnds, partitions: list[Partition], since: float, began: float, timeout: float
+) -> None:
+    async def wait(partition: Partition) -> None:
         try:
             async with asyncio.timeout(began + timeout - time.monotonic()):
-                await self._pings.end(partition, since)
+                await _outlast(waits, partition, since)
         except TimeoutError as error:
             raise EngineBehind(partition, timeout) from error
+
+    await _all(list(map(wait, partitions)))
+
+
+async def _outlast(waits: LogEnds, partition: Partition, since: float) -> None:
+    """Join a shared wait. It gives up in time, since its callers may have left, so start it again then."""
+    while True:
+        with suppress(TimeoutError, EngineBehind):
+            await waits.end(partition, since)
+            return
+
+
+async def _all(waits: Sequence[Coroutine[Any, Any, object]]) -> None:
+    if waits:
+        await (waits[0] if len(waits) == 1 else gather(waits))  # a task would cost more

@@ -11,7 +11,7 @@ from django.db import Error
 
 from tidelog.app import App
 from tidelog.client.client import Client
-from tidelog.client.methods.base import partition_of_job
+from tidelog.client.freshness import Writes
 from tidelog.client.sync import without_await
 from tidelog.django.configuration import table_aliases
 from tidelog.django.task_results import ResultId
@@ -19,7 +19,7 @@ from tidelog.django.task_table import TaskTable
 from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import JobId
+from tidelog_events.identity import JobId, queue_of
 from tidelog_events.instants import Instant
 
 NEW_MICROSECONDS: Final = 60 * 1_000_000
@@ -44,9 +44,8 @@ async def _may_arrive(client: Client, settings: Settings, wanted: ResultId) -> b
             oldest = await _oldest_in_outbox(address, settings)
             if oldest is not None and oldest < wanted.enqueued_at + NEW_MICROSECONDS:
                 return True
-        partition = None if wanted.has_unknown_queue else partition_of_job(client, JobId(wanted.job_id))
-        await client.reads.await_all_enqueues(partition, _SEARCH_SECONDS)
-        await client.reads.catch_up(partition, _SEARCH_SECONDS)
+        queue = None if wanted.has_unknown_queue else queue_of(JobId(wanted.job_id))
+        await client.reads.showing(Writes.ALL_ACCEPTED, queue, _SEARCH_SECONDS)
     return False
 
 

@@ -1,6 +1,5 @@
 """How far readers are behind the log."""
 
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Protocol
@@ -8,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from tidelog.log.port import Isolation, Reader, Record, TopicPartition
 from tidelog.log.tail import bounds_of, first_records, newest_records
 from tidelog.util.clock import gather
-from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
+from tidelog_events.identity import Partition, Sequence
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.jsontext import NotJson, loads
 from tidelog_projections.tables.position import ProjectionPosition
@@ -17,7 +16,9 @@ if TYPE_CHECKING:
     from tidelog.log.port import Log
 
 FRESH_SECONDS: Final = 2.0
-"""How long a read waits for Postgres to catch up with the log."""
+"""How long an operator's read waits for Postgres to catch up with the log, before it shows what there is."""
+SEARCH_SECONDS: Final = 5.0
+"""How long an operator's read waits for a job that Postgres lacks, while that job may be on its way."""
 LOG_TIMEOUT: Final = 10.0
 """How long one search in the log may take."""
 
@@ -127,10 +128,6 @@ class HasPositions(Protocol):
         """The position of each partition that was read from."""
         ...
 
-    async def wait_for_offset(self, partition: Partition, offset: int, *, timeout: float) -> bool:
-        """Wait until the records before an offset can be read. False after `timeout` seconds."""
-        ...
-
 
 async def end_of_events(log: Log, topic: str, partition: Partition) -> int:
     """The offset that Postgres must reach to show all that has happened in a partition so far.
@@ -138,25 +135,6 @@ async def end_of_events(log: Log, topic: str, partition: Partition) -> int:
     It counts open transactions, since Kafka may show their replies before their events.
     """
     return await log.end_offset(TopicPartition(topic, partition), Isolation.UNCOMMITTED)
-
-
-async def wait_until_fresh(
-    log: Log, topic: str, projection: HasPositions, queue: QueueName | None
-) -> list[Partition]:
-    """Wait until Postgres has the events that the log holds now, of one queue's partition or of all.
-
-    Returns the partitions that are still behind after `FRESH_SECONDS`. Raises as the log and Postgres do.
-    """
-    deadline = time.monotonic() + FRESH_SECONDS
-    count = await log.partitions(topic)
-    partitions = list(map(Partition, range(count))) if queue is None else [partition_of(queue, count)]
-    ends = await gather(end_of_events(log, topic, each) for each in partitions)
-    seconds = max(0.0, deadline - time.monotonic())
-    reached = await gather(
-        projection.wait_for_offset(each, end, timeout=seconds)
-        for each, end in zip(partitions, ends, strict=True)
-    )
-    return [each for each, is_fresh in zip(partitions, reached, strict=True) if not is_fresh]
 
 
 async def seconds_behind(

@@ -7,7 +7,7 @@ Start at: `app.py`, then `operations.py`.
 ```python
 @page("/queues/{queue}", "queue.html")
 async def queue(page: Page) -> Variables:
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     filters = JobFilter(queue=page.request.path_params["queue"])
     return {"found": projection.read(jobs.page, filters)}
 ```

@@ -16,8 +16,9 @@ from tidelog.client.errors import (
     ScheduleNotFound,
     without_effect,
 )
+from tidelog.client.freshness import Writes
 from tidelog.client.rerun import checked_copy
-from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
+from tidelog.monitor.problems import STATUS_OF_RESULT, Problem, no_such_job
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.gate import refuse
 from tidelog.observer.dead_letters import request_redrive
@@ -99,9 +100,9 @@ async def prepare_rerun(
     known = check_job_id(job_id)
     if not access.allows(Scope.RERUN, queue_of(known)):
         refuse(access, Scope.RERUN, [queue_of(known)])
-    projection = await connections.projection()
-    if (job := await projection.job(known)) is None:
-        raise Problem(404, f"There is no job {job_id}. It may have been deleted after its retention time.")
+    if (job := await connections.find(known, lambda tables: tables.job(known))) is None:
+        raise no_such_job(job_id)
+    projection = await connections.tables(Writes.NONE)
     if if_version not in (None, job.version):
         raise JobChanged(job_id)
     return await checked_copy(job, projection, connections.codec, actor=access.actor, generation=generation)

@@ -108,3 +108,10 @@ def problem_of(error: Exception) -> Problem:
     number = secrets.token_hex(6)
     _logger.error("Unexpected error %s", number, exc_info=error)
     return Problem(500, f"This is a bug in Tidelog. The log of the monitor has the details under {number}.")
+
+
+def no_such_job(job_id: str) -> Problem:
+    """The problem for a job that `Connections.find` has not found."""
+    return Problem(
+        404, f"There is no job {job_id}. It was deleted after its retention time, or the id is misspelt."
+    )

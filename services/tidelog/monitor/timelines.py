@@ -11,10 +11,9 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from tidelog.explain.why import Timeline, ask_timeline
-from tidelog.inspection.lag import wait_until_fresh
 from tidelog.monitor.problems import Problem
 from tidelog.util.clock import shared_result
-from tidelog_events.identity import JobId, queue_of
+from tidelog_events.identity import JobId
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -47,7 +46,6 @@ class Timelines:
 
         Raises what `ask_timeline` raises, and `Problem` if too many others are being read.
         """
-        await wait_until_fresh(log, self._topics.transitions, projection, queue_of(job_id))
         job = await projection.job(job_id)
         key = job_id, job and (job.sequence if job.state.is_terminal else job.enqueue_sequence)
         now = time.monotonic()

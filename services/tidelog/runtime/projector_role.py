@@ -11,7 +11,7 @@ from tidelog.inspection.belonging import check_tables
 from tidelog.metrics.probes import Probe, log_responds, probed
 from tidelog.roles.projector.projector import Projector
 from tidelog.roles.projector.relay import Relay
-from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.connections import open_log, open_projection  # noqa: TID251
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
 from tidelog.util.clock import gather

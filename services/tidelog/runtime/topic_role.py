@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tidelog.client.reading import LazyProjection
+from tidelog.client.lazy_projection import LazyProjection
 from tidelog.client.sending.encoding import open_codec
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.kafka.options import KAFKA_SCHEME
@@ -75,7 +75,7 @@ async def open_source_or_sink(
             sinks.append(DeadLetterSink(using, job.source.dead_letter_topic))
         consumer = next((each for each in sinks if each.observer_id == observer_id), None)
         if job.source is not None and observer_id.startswith(SOURCE):
-            postgres = LazyProjection(partial(Projection.connect, settings.postgres, max_connections=1), {})
+            postgres = LazyProjection(partial(Projection.connect, settings.postgres, max_connections=1))
             stack.push_async_callback(postgres.close)
             consumer = SourceConsumer(using, job.source, postgres, sinks)
         assert consumer is not None  # noqa: S101  `sources_and_sinks` has named it

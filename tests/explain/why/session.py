@@ -8,6 +8,7 @@ import orjson
 from tests.admin.doctor.local import PARTITIONS, LocalInstallation
 
 from tidelog.client.client import Client
+from tidelog.client.reading import tables_to_explain
 from tidelog.explain.why import Why, ask_why
 from tidelog.log.port import Log, NewRecord
 from tidelog.util.clock import wall_clock
@@ -30,11 +31,13 @@ class Session:
 
     async def why(self, job_id: str, *, later: float = 0.0) -> Why:
         """The answer, as if `later` seconds had passed."""
+        _, behind = await tables_to_explain(self.client.reads, JobId(job_id))
         return await ask_why(
             self.log,
             self.local.topics,
             self.projection,
             JobId(job_id),
+            behind=behind,
             clock=lambda: Instant(wall_clock() + round(later * SECOND)),
         )
 

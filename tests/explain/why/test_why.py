@@ -200,11 +200,11 @@ async def test_without_an_engine_and_behind_the_log(local: LocalInstallation) ->
             "Start one: `tidelog engine`. If `tidelog up` is running, one of its handlers" in answer.sentence
         )
         pending = await session.client.send("work", queue="mail", key="pending")
-        assert await session.codes(pending) == ["no_engine", "unknown_job"]
+        assert await session.codes(pending) == ["no_engine", "may_arrive"]
     async with session_of(local, projector=False) as session:
         await session.client.cancel(job_id)
         behind = (await session.why(job_id)).reasons[-1]
         # The enqueue that waited, and the cancel.
         assert (behind.code, behind.details["events"]) == ("projection_behind", 2)
         unknown = await session.client.enqueue("work", queue="mail", key="not-yet-there")
-        assert await session.codes(unknown) == ["projection_behind", "unknown_job"]
+        assert await session.codes(unknown) == ["projection_behind", "may_arrive"]

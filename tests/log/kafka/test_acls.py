@@ -45,6 +45,8 @@ async def greet(name: str) -> str:
 @app.observer("watch", states=["Succeeded"], start="beginning", retry=Retry(max_attempts=1))
 async def watch(ctx: ObserverContext) -> None:
     if (await ctx.job()).payload_value == {"name": "refused"}:
+        async with app.client() as client:
+            assert await client.get("mail/nobody") is None
         with open("refused.txt", "a") as file:
             print(ctx.transition.job_id, file=file)
         raise ValueError("refused")
@@ -69,6 +71,9 @@ from shop import app, greet
 async def main():
     async with app.client() as client:
         await client.enqueue_many([greet.job(name="a"), greet.job(name="b")], atomic=True)
+        assert await client.get("mail/nobody") is None
+    async with app.client() as reader:
+        assert await reader.get("mail/nobody") is None
 
 asyncio.run(main())
 """

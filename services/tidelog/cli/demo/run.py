@@ -21,7 +21,7 @@ from tidelog.cli.demo.subscribers import Subscribers, subscribing
 from tidelog.cli.exits import Unreachable, UsageError
 from tidelog.demo import hashing
 from tidelog.log.port import Log
-from tidelog.runtime.connections import open_client, open_log, open_projection
+from tidelog.runtime.connections import open_client, open_log, open_projection  # noqa: TID251
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import PREFIX, Settings
 from tidelog_events.bounds import MAX_PARENTS

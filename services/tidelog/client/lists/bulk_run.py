@@ -12,6 +12,7 @@ import msgspec
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.bulk_actions import (
     CANCEL,
     RESCHEDULE,
@@ -71,9 +72,9 @@ class BulkRun:
             )
         try:
             if self.after is None and known is None:  # otherwise an earlier call has selected the jobs
-                await self.access.catch_up(with_log=True, with_enqueues=not self.dry_run)
+                await self.access.showing(Writes.ALL_DECIDED if self.dry_run else Writes.ALL_ACCEPTED)
             if self.after is None:
-                await self.access.catch_up()
+                await self.access.showing(Writes.OWN_ACCEPTED)
             if self.action is CANCEL and not self.dry_run and TERMINAL_STATES.isdisjoint(self.filters.states):
                 await self._cancel(known)
             else:
@@ -189,7 +190,7 @@ class BulkRun:
         if self.action.command is None:
             return await rerun_all(
                 self.access.dispatcher,
-                await self.access.reads.model(),
+                await self.access.showing(Writes.NONE),
                 [job.job_id for job in jobs],
                 actor=self.actor,
                 generation=self.generation,

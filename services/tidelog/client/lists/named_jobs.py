@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import new_id
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.bulk_actions import CANCEL, RERUN, BulkResult, add_results
 from tidelog.client.lists.cancelling import STATE_ORDER, in_waves
 from tidelog.client.lists.list_access import ListAccess
@@ -22,8 +23,7 @@ from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> AsyncIterator[BulkResult]:
     """Cancel jobs, each before those that it waits for. Yields the result so far."""
-    await access.catch_up(with_log=True)
-    total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
+    total, model = BulkResult(bulk_id=new_id()), await access.showing(Writes.ALL_ACCEPTED)
     jobs = await _read(model, job_ids)
     live = {job.job_id: job for state in STATE_ORDER for job in jobs if job.state is state}
     named, waiters = {*job_ids}, await model.waiters(live, only_callers=False)
@@ -41,7 +41,7 @@ async def cancel_named(access: ListAccess, job_ids: list[JobId], actor: str) -> 
             job_id for job_id, reply in zip(ids, replies, strict=True) if reply.result not in CANCEL.done
         )
         yield total
-    if refused and await access.catch_up():
+    if refused and await access.shows_own_commands():
         states = [job.state for job in await _read(model, refused)]
         total = replace(total, done_before=states.count(JobState.CANCELLED))
         yield total
@@ -52,8 +52,7 @@ async def rerun_named(
     access: ListAccess, job_ids: list[JobId], actor: str, generation: int | None, *, dry_run: bool
 ) -> AsyncIterator[BulkResult]:
     """Copy jobs in the order of their enqueues. Yields the result so far."""
-    await access.catch_up(with_log=True)
-    total, model = BulkResult(bulk_id=new_id()), await access.reads.model()
+    total, model = BulkResult(bulk_id=new_id()), await access.showing(Writes.ALL_ACCEPTED)
     places = {job.job_id: job.enqueue_sequence for job in await _read(model, job_ids)}
     for ids in _pages(sorted(job_ids, key=lambda job_id: places.get(job_id, 0))):
         results = await rerun_all(

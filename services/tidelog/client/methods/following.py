@@ -15,7 +15,8 @@ from typing import Any, Final
 from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCursor, JobPurged, WaitTimeout
 from tidelog.client.following import Emitted, FollowCursor, JobStatus, ShownSteps, Withdrawn
-from tidelog.client.methods.base import ClientBase, check_job_type, partition_of_job
+from tidelog.client.freshness import Writes
+from tidelog.client.methods.base import ClientBase, check_job_type
 from tidelog.client.reading import CATCH_UP_SECONDS
 from tidelog.values.envelope import Envelope, Place
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
@@ -99,11 +100,11 @@ class _Follower:
     async def updates(self, keep_alive: float) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
         """Yield the updates for each page of rows, and the status whenever the reader has all rows."""
         reads = self._reads
-        partition = partition_of_job(self._client, self._job_id)
+        deadline = reads.seconds() + self._timeout
         # Without catching up, a job that was just requeued or replaced would still look ended.
-        left = await reads.catch_up(partition, self._timeout)
-        deadline = reads.seconds() + left
-        await reads.catch_up_with_log(partition, max(deadline - reads.seconds(), CATCH_UP_SECONDS))
+        await reads.showing(Writes.ALL_DECIDED, self._job_id, max(self._timeout, CATCH_UP_SECONDS))
+        if reads.is_patient:
+            deadline = reads.seconds() + self._timeout
         job, news = await self._first_news(max(0.0, deadline - reads.seconds()))
         key = Envelope.of_payload(job.payload or b"")
         self._last_update_at = reads.seconds()
@@ -163,7 +164,9 @@ class _Follower:
 
     async def _first_news(self, seconds: float) -> tuple[FollowedJob, JobNews]:
         job_id = self._job_id
-        news = await (await self._reads.model()).news(self._place(None), timeout=seconds)
+        news = await (await self._reads.showing(Writes.NONE, timeout=self._timeout)).news(
+            self._place(None), timeout=seconds
+        )
         if news is None or (job := news.job) is None:
             raise WaitTimeout(job_id, self._timeout, None) if self._after is None else JobPurged(job_id)
         if self._handler is not None:
@@ -175,7 +178,7 @@ class _Follower:
         """Wait for news. After `seconds` or earlier, return the same job without parts."""
         # No row has the sequence -1, so a follower with further pages gets an answer at once.
         place = self._place(-1 if last.has_more else job.sequence)
-        news, model = None, await self._reads.model()
+        news, model = None, await self._reads.showing(Writes.NONE, timeout=self._timeout)
         try:
             news = await model.news(place, timeout=max(0.001, min(seconds, _CHECK_SECONDS)))
             self._gives_up_at = inf

@@ -6,6 +6,7 @@ from typing import Literal, TypeAlias, cast, get_args
 from tidelog.client.building.checking import check_actor, check_data_key, check_job_id
 from tidelog.client.building.job_options import due_instant
 from tidelog.client.errors import DEFAULT_TIMEOUT, Duplicate, InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.rerun import checked_copy, enqueue_copy
 from tidelog.client.sending.many import OnDuplicate, check_on_duplicate
@@ -129,10 +130,10 @@ class JobMethods(ClientBase):
         timeout = in_seconds(timeout)
         check_on_duplicate(on_duplicate)
         known = check_job_id(job_id)
-        await self.reads.for_call(timeout).await_own_enqueues(known, timeout)
-        model = await self.reads.current(self._partition_of(known), timeout)
-        if (job := await model.job(known)) is None:
+        job = await self.reads.find(Writes.OWN_ACCEPTED, known, lambda model: model.job(known), timeout)
+        if job is None:
             raise InvalidCommand("job_id", f"{known} does not exist, or was purged")
+        model = await self.reads.showing(Writes.NONE, known, timeout)
         copy = await checked_copy(job, model, self.codec, actor=actor, generation=generation)
         is_new = await enqueue_copy(self._dispatcher, model, copy, dry_run=dry_run, timeout=timeout)
         if not is_new and on_duplicate == "raise":

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict, Unpack
 from tidelog.client.building.checking import check_time
 from tidelog.client.building.job_options import TagLike
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.job_query import read_filters
 from tidelog.client.methods.base import ClientBase
 from tidelog.explain.past.answers import KeyUsage, PastJob, PastQuestion
@@ -62,6 +63,7 @@ class PastMethods(ClientBase):
             HistoryIncomplete: the log's retention has deleted events that the answer may need.
             InvalidCommand: a filter is malformed, or the period is empty.
             LogUnavailable: the log does not respond.
+            ProjectionBehind: no engine has decided this client's enqueues in time.
         """
         async with self._answer(past_question(by_key=False, **filters), allow_gaps, on_progress) as sheet:
             async for jobs in sheet.jobs():
@@ -90,6 +92,7 @@ class PastMethods(ClientBase):
     ) -> AsyncIterator[Worksheet]:
         from tidelog.explain.past.worksheet import Worksheet  # it needs sqlite3
 
+        await self.reads.log_showing(Writes.OWN_ACCEPTED, question.queue)
         with Worksheet(question) as sheet:
             await self._read_past(sheet, on_progress or (lambda *_: None))
             if not allow_gaps and (gaps := sheet.gaps) is not None:

@@ -26,6 +26,7 @@ from tidelog.client.errors import (
     ProjectionBehind,
     WaitTimeout,
 )
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import check_job_type
 from tidelog.client.methods.enqueueing import EnqueueMethods
 from tidelog.client.reading import CATCH_UP_SECONDS
@@ -35,7 +36,7 @@ from tidelog.log.port import LogError
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import JobResult, guarded, raise_error
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import JobId, Partition, queue_of
+from tidelog_events.identity import JobId, queue_of
 from tidelog_events.jsontext import NULL, JsonBytes, loads
 from tidelog_events.record import JobRecord
 from tidelog_events.sealing import command_id_for, unseal
@@ -211,10 +212,10 @@ class ResultMethods(EnqueueMethods):
         if self._on_wait is not None:
             self._on_wait()
         # Without catching up, a job that this client has just requeued would still look ended.
-        left = await self.reads.for_call(timeout).catch_up(self._partition_of(known), timeout)
+        left = await self._show_own_writes(known, timeout, timeout)
         poll = partial(self._ended_row, known, timeout, dependent=dependent)
         # A client that has only read so far may lack the right to send commands.
-        if not self.reads.has_written(self._partition_of(known)) or self._waits >= _MAX_WATCHING_WAITS:
+        if not self.reads.own_events(self._partition_of(known)) or self._waits >= _MAX_WATCHING_WAITS:
             async with self._decoding_late_job():
                 return await self._readable(await poll(left), deadline)
         self._waits += 1
@@ -227,23 +228,29 @@ class ResultMethods(EnqueueMethods):
             self._waits -= 1
         return await self._readable(ended, deadline)
 
+    async def _show_own_writes(self, job_id: JobId, timeout: float, left: float) -> float:
+        """Returns the seconds that are then `left` of the `timeout`. A success needs no other writes."""
+        reads, deadline = self.reads.for_call(timeout), self.reads.seconds() + left
+        await reads.showing(reads.own_events(self._partition_of(job_id)), job_id, left)
+        return left if reads.is_patient or not reads.lags else max(0.0, deadline - reads.seconds())
+
     async def _ended_row(
         self, job_id: JobId, timeout: float, left: float, dependent: JobId | None = None
     ) -> JobRecord:
         """Poll Postgres for the seconds that are `left` of the `timeout`."""
-        reads, partition = self.reads.for_call(timeout), self._partition_of(job_id)
-        model, deadline = await reads.model(), reads.seconds() + left
+        reads = self.reads.for_call(timeout)
+        model, deadline = await reads.showing(Writes.NONE, job_id, timeout), reads.seconds() + left
 
-        async def catch_up(partition: Partition) -> None:
-            await reads.catch_up_with_log(partition, max(deadline - reads.seconds(), CATCH_UP_SECONDS))
+        async def catch_up(job_id: JobId) -> None:
+            await reads.showing(Writes.ALL_DECIDED, job_id, max(deadline - reads.seconds(), CATCH_UP_SECONDS))
 
         checks_early = reads.is_patient or dependent is not None
         ended = await model.wait_terminal(job_id, timeout=min(left, _SUSPICION) if checks_early else left)
         if ended is None and checks_early:
             left = deadline - reads.seconds()
-            await catch_up(partition)
+            await catch_up(job_id)
             if dependent is not None and await model.job(job_id) is None:
-                await catch_up(self._partition_of(dependent))
+                await catch_up(dependent)
                 # A parent existed before its dependent. So if current tables lack it, it was purged.
                 if await model.depends_on(dependent, job_id):
                     raise ParentPurged(job_id)
@@ -252,11 +259,11 @@ class ResultMethods(EnqueueMethods):
         # A failed job may just have been requeued or replaced, and the tables may lack the end of another.
         is_doubtful = reads.is_patient if ended is None else ended.state is not JobState.SUCCEEDED
         if is_doubtful and reads.lags:
-            await catch_up(partition)
+            await catch_up(job_id)
             ended = await model.wait_terminal(job_id, timeout=deadline - reads.seconds())
         if ended is not None:
             return ended
-        raise WaitTimeout(job_id, timeout, await model.job(job_id, timeout=0))
+        raise WaitTimeout(job_id, timeout, await model.job(job_id))
 
     @asynccontextmanager
     async def _decoding_late_job(self) -> AsyncIterator[None]:
@@ -293,7 +300,7 @@ class ResultMethods(EnqueueMethods):
         job_id, reads = watch.job_id, self.reads.for_call(watch.timeout)
 
         async def poll(left: float) -> JobRecord:
-            left = await reads.catch_up(self._partition_of(job_id), left)
+            left = await self._show_own_writes(job_id, watch.timeout, left)
             return await self._ended_row(job_id, watch.timeout, left)
 
         ended = await (watch.reply_or(poll, after=_HEAD_START) if self.reads.lags else poll(watch.timeout))
@@ -307,7 +314,7 @@ class ResultMethods(EnqueueMethods):
         )
         if text and wire_name:
             return _unsealed(job_id, wire_name, ended.state, text)
-        row = await (await reads.current(ended.partition, watch.seconds_left)).job(job_id)
+        row = await (await reads.showing(Writes.OWN_DECIDED, job_id, watch.seconds_left)).job(job_id)
         if row is None:
             raise JobPurged(job_id)
         return derive(JobResult, row if row.state.is_terminal else await poll(watch.seconds_left))

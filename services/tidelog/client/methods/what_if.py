@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from msgspec import UNSET, UnsetType
 
 from tidelog.client.building.checking import check_queue, check_time
-from tidelog.client.errors import DEFAULT_TIMEOUT, NoProjection
+from tidelog.client.errors import NoProjection
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import ClientBase
 from tidelog.explain.whatif.question import Question, parse_changes
 from tidelog.util.clock import wall_clock
@@ -65,7 +66,7 @@ class WhatIfMethods(ClientBase):
         question = Question(name, check_time("since", since), end, slots, changes)
         if self._read_recording is None:
             raise NoProjection("`what_if` needs a log and Postgres, and this client was opened without them.")
-        await self.reads.current(self._dispatcher.partition(name), DEFAULT_TIMEOUT)
+        await self.reads.showing(Writes.OWN_DECIDED, name)
         recording = await self._read_recording(question)
         is_abandoned = threading.Event()
 

@@ -18,6 +18,8 @@ class ReasonCode(StrEnum):
 
     UNKNOWN_JOB = "unknown_job"
     """There is no job with this id."""
+    MAY_ARRIVE = "may_arrive"
+    """Postgres lacks the job, but it may be on its way, because an engine or a projector is behind."""
     PURGED = "purged"
     """It ended, and only the archive has it. `state`, `terminal_at`, `terminal_cause`, `purged_at`."""
     NO_ENGINE = "no_engine"

@@ -10,14 +10,14 @@ from tidelog.explain.why.answer import Why
 from tidelog.explain.why.reasons import EngineState, Evidence, explain
 from tidelog.explain.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
 from tidelog.inspection.active_workers import active_workers
-from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fresh
+from tidelog.inspection.lag import HasPositions, projection_lags
 from tidelog.inspection.rests import Rest, find_rests
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.inspection.transactions import holding_jobs
 from tidelog.log.port import LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
 from tidelog.util.together import both
-from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
+from tidelog_events.identity import JobId, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import queries
@@ -50,27 +50,27 @@ async def ask_why(
     projection: HasDiagnostics,
     job_id: JobId,
     *,
+    behind: str | None = None,
     clock: Clock = wall_clock,
     visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
 ) -> Why:
     """Explain why a job is not running, or say that it is. Takes a few seconds at most.
 
+    `behind` says why the tables may lack the newest writes, if they may.
     `visible` removes what the answer must not quote.
 
     Raises:
         LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
         ProjectionUnavailable: Postgres does not answer.
     """
-    behind = await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
     return await _explain(log, topics, projection, job_id, behind=behind, clock=clock, visible=visible)
 
 
 async def ask_why_and_timeline(
-    log: Log, topics: Topics, projection: Projection, job_id: JobId
+    log: Log, topics: Topics, projection: Projection, job_id: JobId, *, behind: str | None
 ) -> tuple[Why, Timeline | None]:
     """`ask_why`, and `ask_timeline` if the job has started or ended, on one connection to the tables."""
     now = wall_clock()
-    behind = await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
     job = await projection.read(queries.job, job_id)
     has_past = job is None or job.attempt or job.state.is_terminal  # the archive may have it
     extent = await projection.read(job_extent, job_id) if has_past else None
@@ -89,7 +89,7 @@ async def _explain(
     projection: HasDiagnostics,
     job_id: JobId,
     *,
-    behind: list[Partition],
+    behind: str | None,
     was_scheduled: bool = False,
     clock: Clock = wall_clock,
     visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
@@ -106,7 +106,9 @@ async def _explain(
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
     lags = (
-        await projection_lags(log, topics.transitions, await projection.positions(), behind) if behind else []
+        await projection_lags(log, topics.transitions, await projection.positions(), [partition])
+        if behind
+        else []
     )
     is_scheduled = job is not None and job.state is JobState.SCHEDULED
     engine, held = EngineState.UNKNOWN, list[OpenTransaction]()
@@ -119,6 +121,7 @@ async def _explain(
         partition=partition,
         diagnostics=diagnostics,
         lag=lags[0] if lags else None,
+        behind=behind,
         engine=engine,
         held=held,
         rests=await _rests(log, TopicPartition(topics.state, partition), clock()) if is_scheduled else (),
@@ -158,7 +161,6 @@ async def ask_timeline(
         ProjectionUnavailable: Postgres does not answer.
     """
     now = clock()
-    await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
     extent = await projection.read(job_extent, job_id)
     if extent is None:
         return None

@@ -61,6 +61,7 @@ class Evidence:
         workers: the partition's active workers; None if they do not matter.
         held: the open transactions that can hold the job back.
         rests: the workers that rest in the job's partition.
+        behind: why a job that Postgres lacks may still be on its way. None if it cannot be.
     """
 
     now: Instant
@@ -72,6 +73,7 @@ class Evidence:
     workers: ActiveWorkers | None
     held: Sequence[OpenTransaction] = ()
     rests: Sequence[Rest] = ()
+    behind: str | None = None
 
 
 def explain(snapshot: Evidence) -> list[Reason]:
@@ -87,7 +89,7 @@ def explain(snapshot: Evidence) -> list[Reason]:
         return [*_held(snapshot), *reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:
         return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
-    return [*_held(snapshot), *_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
+    return [*_held(snapshot), *_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot)]
 
 
 def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
@@ -399,13 +401,15 @@ def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
 # --- Without a job
 
 
-def _unknown(job_id: JobId) -> Reason:
-    return Reason(
-        ReasonCode.UNKNOWN_JOB,
-        f"There is no job {job_id}. It was never enqueued, its enqueue is still pending, or it was purged. "
-        f"To search the log: {suggest('history', job_id, from_log=True)}.",
-        {},
-    )
+def _unknown(snapshot: Evidence) -> Reason:
+    job_id = snapshot.job_id
+    search = f"To search the log: {suggest('history', job_id, from_log=True)}."
+    if snapshot.behind is None:
+        causes = "It was never enqueued, an engine has refused it, or it was purged."
+        return Reason(ReasonCode.UNKNOWN_JOB, f"There is no job {job_id}. {causes} {search}", {})
+    is_explained = snapshot.lag is not None or snapshot.engine is EngineState.ABSENT  # by another reason
+    cause = "" if is_explained else f"{snapshot.behind} "
+    return Reason(ReasonCode.MAY_ARRIVE, f"The job {job_id} may still be on its way. {cause}{search}", {})
 
 
 # --- What makes the answer inexact

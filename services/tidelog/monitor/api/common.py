@@ -13,9 +13,8 @@ from tidelog.monitor.connections import Connections
 from tidelog.monitor.problems import MEDIA_TYPE, Problem
 from tidelog.monitor.security.access import NOTHING, Access, Scope
 from tidelog.monitor.security.gate import API, refuse, require, visit_of
-from tidelog.util.clock import gather
 from tidelog_events import schemas
-from tidelog_events.identity import JOB_ID_PATTERN, KNOWN_JOB_ID_PATTERN, QUEUE_PATTERN
+from tidelog_events.identity import JOB_ID_PATTERN, KNOWN_JOB_ID_PATTERN, QUEUE_PATTERN, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_events.wire import encode
@@ -60,8 +59,9 @@ async def _catch_up(request: Request) -> None:
         return
     if _POSITIONS.fullmatch(position) is None:
         raise Problem(422, f"The header {POSITION} must be that of an earlier response, such as 3-18233.")
-    wanted = [map(int, each.split("-")) for each in position.split(",")]
-    if not all(await gather(connections_of(request).catch_up(*each) for each in wanted)):
+    pairs = sorted(tuple(map(int, each.split("-"))) for each in position.split(","))
+    wanted = {Partition(partition): Sequence(sequence) for partition, sequence in pairs}
+    if not await connections_of(request).can_show(wanted):
         raise Problem(
             503,
             "Postgres does not show your last command yet. Repeat the request. If that does not help, check "

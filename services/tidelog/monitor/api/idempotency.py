@@ -9,6 +9,7 @@ import logging
 import time
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from tidelog.client.freshness import Writes
 from tidelog.monitor.problems import Problem
 from tidelog_events.replies import Result
 from tidelog_postgres.errors import ProjectionError
@@ -56,7 +57,7 @@ class IdempotencyKeys:
             return None
         try:
             async with asyncio.timeout(_WAIT_SECONDS):
-                return await (await self._connections.projection()).read(query)
+                return await (await self._connections.tables(Writes.NONE)).read(query)
         except (ProjectionError, TimeoutError) as error:
             self._paused_until = time.monotonic() + _PAUSE_SECONDS
             cause = str(error) or "Postgres does not respond"

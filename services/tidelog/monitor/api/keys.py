@@ -9,6 +9,7 @@ from starlette.responses import Response
 from tidelog.admin.views import KeyView
 from tidelog.client.building.checking import check_command, check_queue
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.monitor.api.bodies import json_body
 from tidelog.monitor.api.commands import positions
 from tidelog.monitor.api.common import (
@@ -89,7 +90,7 @@ async def list_paused_keys(
 
 
 async def _list(request: Request, queue: QueueName, key: str | None, limit: int) -> Response:
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     found = await projection.read(busiest_keys, queue, wall_clock(), limit=limit, key=key)
     return json_response(ConcurrencyKeys([KeyView.of(each) for each in found.keys], found.total))
 

@@ -15,6 +15,7 @@ from starlette.responses import Response
 from tidelog.admin.views import ActivityView, QueueView
 from tidelog.client.building.checking import check_queue
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.bulk_actions import ACTIONS, RERUN, BulkAction, BulkResult
 from tidelog.client.lists.job_query import read_filters
 from tidelog.client.lists.payload_search import payload_test
@@ -196,7 +197,7 @@ async def list_jobs(
         require(request, Scope.SENSITIVE, has_queue_filter=True)
     if fields:
         limit = min(limit, _MAX_WITH_VALUES)
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     page = await projection.page(
         filters, payload_test(arguments) if arguments else None, limit=limit, after=after
     )
@@ -314,7 +315,7 @@ async def list_upcoming(
     limit: Limit = DEFAULT_PAGE,
 ) -> Response:
     """What will run next."""
-    projection, now, name = await connections_of(request).projection(), wall_clock(), _queue(queue)
+    projection, now, name = await connections_of(request).tables(Writes.NONE), wall_clock(), _queue(queue)
     end = _instant("until", until) or Instant(now + 24 * _HOUR)
     due = await projection.read(upcoming.due, now, queue=name, limit=limit)
     later = await projection.read(upcoming.later, now, end, queue=name, limit=limit)
@@ -338,7 +339,7 @@ async def list_failures(
     limit: Limit = DEFAULT_PAGE,
 ) -> Response:
     """Failures in groups. The jobs of a group have the same type, and failed for the same reason."""
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     found = await projection.read(failures.groups, state, queue=_queue(queue), limit=limit)
     return json_response(Failures(_visible(request, found)))
 
@@ -362,7 +363,7 @@ async def list_queues(
     after: After = None,
 ) -> Response:
     """The queues that have jobs or settings, and how many jobs are in each state."""
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     names = await projection.read(queues.listed, after=after or "", limit=limit and limit + 1)
     found = await projection.read(queues.loads_of, names[:limit])
     last = names[-2] if limit is not None and len(names) > limit else None
@@ -370,7 +371,7 @@ async def list_queues(
 
 
 async def _load_of(request: Request, queue: str) -> QueueLoad:
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     found = await projection.read(queues.loads, None, check_queue(queue))
     if not found:
         raise Problem(404, f"There is no queue {queue}. It exists when its first job is enqueued.")
@@ -402,7 +403,7 @@ async def load(queue: Queue, request: Request, _access: Viewer) -> Response:
     """How much work a queue has now, for autoscalers."""
     found, now = await _load_of(request, queue), wall_clock()
     settings, running = found.settings, found.depths[JobState.LEASED]
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     key_tokens = estimate_tokens(settings.key_rate_limit, settings.key_rate_window, settings.key_rate_burst)
     slots = demand(
         running,
@@ -428,7 +429,7 @@ async def list_schedules(
     after: After = None,
 ) -> Response:
     """Schedules with their last runs, by id. Broken ones and those whose last run is a failure come first."""
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     filters = ScheduleFilter(queue=_queue(queue), search=search)
     return _page_response(request, await projection.read(schedules.page, filters, limit=limit, after=after))
 
@@ -502,7 +503,7 @@ async def list_changes(
     after: After = None,
 ) -> Response:
     """Who changed what, the newest changes first."""
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     filters = AuditFilter(actor=actor, target=target, bulk=bulk)
     return _page_response(request, await projection.read(audit.page, filters, limit=limit, after=after))
 
@@ -539,7 +540,7 @@ async def activity(
     end = _instant("until", until) or wall_clock()
     begin = _instant("since", since) or Instant(end - _HOUR)
     shortest = ceil((end - begin) / SECOND / _MAX_WINDOWS)
-    projection = await connections_of(request).projection()
+    projection = await connections_of(request).tables(Writes.NONE)
     found = await projection.read(
         statistics.activity,
         since=begin,

@@ -1,8 +1,9 @@
 """What the API shows of single jobs, and of queues, schedules, workers, observers and the installation."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from fastapi import Query, Request
 from starlette.responses import Response
@@ -10,6 +11,7 @@ from starlette.responses import Response
 from tidelog.admin.doctor.engines import PartitionStatus
 from tidelog.admin.views import DoctorView, ObserverView, Time, history_view, job_view, schedule_view
 from tidelog.client.building.checking import check_job_id, check_schedule_id
+from tidelog.client.freshness import Writes
 from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.api.common import (
     V1,
@@ -24,31 +26,38 @@ from tidelog.monitor.api.common import (
     returns,
 )
 from tidelog.monitor.operations import redrive_dead_letters
-from tidelog.monitor.problems import Problem
+from tidelog.monitor.problems import Problem, no_such_job
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_errors
 from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view, visible
 from tidelog.observer.status import observer_statuses
 from tidelog.util.clock import wall_clock
-from tidelog_events.identity import JobId
+from tidelog_events.identity import JobId, queue_of
 from tidelog_events.instants import Instant, format_instant
+from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.steps import StepRecord
 from tidelog_events.wire import to_wire
+from tidelog_projections.projection import Projection
 from tidelog_projections.read import queries
 from tidelog_projections.read.queries import ControlRequest, RelatedJob, TransitionRow
 from tidelog_projections.read.upcoming import ticks_from
 
+T = TypeVar("T")
+
 # --- One job
 
 
-def _no_job(job_id: JobId) -> Problem:
-    return Problem(
-        404,
-        f"There is no job {job_id}. It may not be processed yet, it may have been deleted after its "
-        "retention time, or the id is misspelt.",
-    )
+async def _found(request: Request, job_id: JobId, lookup: Callable[[Projection], Awaitable[T | None]]) -> T:
+    """Look something of a job up. Raises `Problem` if the job does not exist."""
+    if (found := await connections_of(request).find(job_id, lookup)) is None:
+        raise no_such_job(job_id)
+    return found
+
+
+async def _record(request: Request, job_id: JobId) -> JobRecord:
+    return await _found(request, job_id, lambda tables: tables.job(job_id))
 
 
 @V1.get("/jobs/{queue}/{key}", operation_id="job", responses=returns(JobRecord))
@@ -60,9 +69,11 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     then have only their first line.
     """
     job_id = check_job_id(f"{queue}/{key}")
-    view = job_view(await (await connections_of(request).projection()).diagnose(job_id, with_steps=False))
-    if view is None:
-        raise _no_job(job_id)
+
+    async def read_view(tables: Projection) -> dict[str, Json] | None:
+        return job_view(await tables.diagnose(job_id, with_steps=False))
+
+    view = await _found(request, job_id, read_view)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
 
@@ -89,10 +100,10 @@ class History:
 async def history(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
     """What happened to a job. Failure details need the scope `sensitive`."""
     job_id = check_job_id(f"{queue}/{key}")
-    projection = await connections_of(request).projection()
-    found = await projection.history(job_id)
-    if not found and await projection.job(job_id) is None:
-        raise _no_job(job_id)
+    projection = await connections_of(request).tables(Writes.NONE)
+    if not (found := await projection.history(job_id)):
+        await _record(request, job_id)
+        found = await projection.history(job_id)
     view = history_view(job_id, found, await projection.cancel_requests(job_id))
     return json_response(
         {**view, "transitions": [visible(access, each, queue) for each in view["transitions"]]}
@@ -111,10 +122,10 @@ class RecordedSteps:
 async def recorded_steps(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
     """What the handler of a job has recorded. The values need the scope `sensitive`."""
     job_id = check_job_id(f"{queue}/{key}")
-    projection = await connections_of(request).projection()
-    found = await projection.steps(job_id)
-    if not found and await projection.job(job_id) is None:
-        raise _no_job(job_id)
+    projection = await connections_of(request).tables(Writes.NONE)
+    if not (found := await projection.steps(job_id)):
+        await _record(request, job_id)
+        found = await projection.steps(job_id)
     return json_response(
         {"job_id": job_id, "steps": [visible(access, to_wire(each), queue) for each in found]}
     )
@@ -133,7 +144,7 @@ async def timeline(queue: Queue, key: Key, request: Request, access: Viewer) -> 
     job_id = check_job_id(f"{queue}/{key}")
     found = await ask_timeline_as(access, connections_of(request), job_id)
     if found is None:
-        raise _no_job(job_id)
+        raise no_such_job(job_id)
     return json_response(found.to_json())
 
 
@@ -149,9 +160,8 @@ class Related:
 async def graph(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
     """The jobs that a job waits for, and those that wait for it."""
     job_id = check_job_id(f"{queue}/{key}")
-    projection = await connections_of(request).projection()
-    if await projection.job(job_id) is None:
-        raise _no_job(job_id)
+    projection = await connections_of(request).tables(Writes.NONE)
+    await _record(request, job_id)
     found = [await projection.read(query, job_id) for query in (queries.parents, queries.children)]
     related = Related(*([job for job in jobs if may_view(access, job.job_id)] for jobs in found))
     return json_response(visible_errors(access, related))
@@ -159,9 +169,7 @@ async def graph(queue: Queue, key: Key, request: Request, access: Viewer) -> Res
 
 async def _value_of(request: Request, queue: str, key: str, name: str) -> Response:
     job_id = check_job_id(f"{queue}/{key}")
-    record = await (await connections_of(request).projection()).job(job_id)
-    if record is None:
-        raise _no_job(job_id)
+    record = await _record(request, job_id)
     return Response(
         await connections_of(request).codec.load(getattr(record, name)), media_type="application/json"
     )
@@ -188,7 +196,9 @@ async def output(
 
 async def _schedule(request: Request, queue: str, name: str) -> ScheduleView:
     schedule_id = check_schedule_id(f"{queue}/{name}")
-    found = await (await connections_of(request).projection()).schedule(schedule_id)
+    found = await connections_of(request).find(
+        queue_of(schedule_id), lambda tables: tables.schedule(schedule_id)
+    )
     if found is None:
         raise Problem(404, f"There is no schedule {schedule_id}.", result="ScheduleNotFound")
     return found
@@ -198,7 +208,7 @@ async def _schedule(request: Request, queue: str, name: str) -> ScheduleView:
 async def schedule(queue: Queue, name: Name, request: Request, access: Viewer) -> Response:
     """A schedule, with the newest 64 ticks that it skipped."""
     found = await _schedule(request, queue, name)
-    skips = await (await connections_of(request).projection()).schedule_skips(found.schedule_id)
+    skips = await (await connections_of(request).tables(Writes.NONE)).schedule_skips(found.schedule_id)
     return json_response(visible(access, schedule_view(found, skips), queue))
 
 

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Final
 
+from tidelog.client.freshness import Writes
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog_events.key_controls import KEY_TARGET
 from tidelog_events.transitions import TRANSITION_CLASSES
@@ -21,7 +22,7 @@ async def list_changes(page: Page) -> Variables:
     """Changes that people and programs made, the newest first."""
     query = page.request.query_params
     given = {name: query.get(name) or None for name in ("actor", "action", "target", "bulk")}
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     return {
         "changes": _changes(projection, AuditFilter(**given), query.get("after") or None),
         "actions": _ACTIONS,

@@ -12,7 +12,6 @@ import asyncio
 import re
 from collections import Counter
 from dataclasses import asdict, dataclass, fields, replace
-from itertools import starmap
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
@@ -20,6 +19,7 @@ from starlette.responses import Response
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand, JobChanged, ProjectionBehind
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.bulk_actions import (
     ACTIONS,
     CANCEL,
@@ -33,7 +33,6 @@ from tidelog.client.lists.bulk_actions import (
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import ended_by_callers, in_waves
 from tidelog.explain.bulk_warnings import bulk_warnings, count_if_known, spared_note
-from tidelog.inspection.lag import FRESH_SECONDS, wait_until_fresh
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
 from tidelog.monitor.pages.actions import read_version
@@ -182,7 +181,7 @@ async def _confirmation(page: Page, bulk: BulkAction) -> Variables:
     """What an action would do, and the form that starts it for exactly the jobs that were counted."""
     require(page.request, Scope.VIEW, has_queue_filter=True)
     filters = _filters(page, bulk)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     positions = {each: position.sequence for each, position in (await projection.positions()).items()}
     count, spared = await _count(projection, bulk, filters)
     is_exact = count.is_exact and spared.is_exact
@@ -280,9 +279,7 @@ async def _audited(page: Page, command: type[Command], progress: BulkProgress) -
     """The progress with the totals of the audit. None if Postgres is behind, or does not answer."""
     connections = page.connections
     try:
-        projection, topic = await connections.projection(), connections.settings.topics.transitions
-        if await wait_until_fresh(await connections.log(), topic, projection, None):
-            return None
+        projection = await connections.tables(Writes.ALL_DECIDED)
         effect = await projection.read(audit.bulk_effect, progress.bulk_id, command.TYPE)
     except TidelogError:
         return None
@@ -333,7 +330,7 @@ async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Com
 
     A job is not cancelled if a changed one waits for it, because its end would start that one.
     """
-    waves, projection = [list(commands)], await page.connections.projection()
+    waves, projection = [list(commands)], await page.connections.tables(Writes.NONE)
     waiters: Mapping[JobId, Sequence[JobId]] = {}
     if bulk is CANCEL:
         waiters = await projection.waiters(commands, only_callers=False)
@@ -357,16 +354,16 @@ async def _send_in_order(page: Page, bulk: BulkAction, commands: dict[JobId, Com
             reply.partition: reply.sequence for reply in sorted(received, key=lambda reply: reply.sequence)
         }
         if awaited := [each for each in sent if results[each] is Result.CHANGED and each in waiters]:
-            await asyncio.gather(*starmap(page.connections.catch_up, newest.items()))
+            await page.connections.can_show(newest)
             results |= await ended_by_callers(projection, awaited)
         left.update(each for each in sent if results[each] is Result.CHANGED)
-    await asyncio.gather(*starmap(page.connections.catch_up, newest.items()))
+    await page.connections.can_show(newest)
     return list(results.values())
 
 
 async def _keep_keys(page: Page, purges: dict[JobId, Command]) -> None:
     """Let the purges of ticked jobs keep the same keys as a purge by filter."""
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     for job in await projection.among(JobFilter(), purges):
         if PURGE.keeps_key(job):
             purges[job.job_id] = structs.replace(purges[job.job_id], keep_key=True)
@@ -374,12 +371,8 @@ async def _keep_keys(page: Page, purges: dict[JobId, Command]) -> None:
 
 async def _await_callers(page: Page, job_ids: Collection[JobId]) -> None:
     """Wait until the tables show whether these jobs work for undos. Raises `ProjectionBehind`."""
-    connections = page.connections
-    projection, topic = await connections.projection(), connections.settings.topics.transitions
-    if not await projection.having(Trait.LACKS_CALLER, job_ids):
-        return
-    if behind := await wait_until_fresh(await connections.log(), topic, projection, None):
-        raise ProjectionBehind(behind[0], FRESH_SECONDS)
+    if await (await page.connections.tables(Writes.NONE)).having(Trait.LACKS_CALLER, job_ids):
+        await page.connections.tables(Writes.ALL_DECIDED)
 
 
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
@@ -410,7 +403,7 @@ async def run_for_ticked(page: Page) -> Response:
         await _keep_keys(page, commands)
     if bulk is CANCEL:
         await _await_callers(page, commands)
-    spared = bulk.spares and await (await page.connections.projection()).having(bulk.spares, commands)
+    spared = bulk.spares and await (await page.connections.tables(Writes.NONE)).having(bulk.spares, commands)
     commands = {job_id: command for job_id, command in commands.items() if job_id not in (spared or ())}
     sent = await _send_in_order(page, bulk, commands)
     results = Counter(sent) + uncopied

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from tidelog.client.freshness import Writes
 from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog.util.clock import wall_clock
 from tidelog_projections.read import failing_steps, jobs
@@ -20,7 +21,7 @@ async def list_failures(page: Page) -> Variables:
         if query.get("state") in list(FailureState)
         else FailureState.DEAD_LETTERED
     )
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     return {
         "now": wall_clock(),
         "state": state,

@@ -9,13 +9,14 @@ from starlette.responses import RedirectResponse, Response
 
 from tidelog.client.building.checking import check_job_id
 from tidelog.client.errors import CommandRefused, Duplicate
+from tidelog.client.freshness import Writes
 from tidelog.explain.repairs import Repairs
 from tidelog.explain.why.ending import expiry_hint
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.operations import prepare_rerun, submit
 from tidelog.monitor.pages.actions import read_version, refusal
 from tidelog.monitor.pages.signals import signal_type
-from tidelog.monitor.problems import Problem
+from tidelog.monitor.problems import Problem, no_such_job
 from tidelog.monitor.rendering.drawing import attempts
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.rendering.payloads import json_markup
@@ -27,10 +28,12 @@ from tidelog.values.envelope import DataKeyErased, Envelope
 from tidelog.values.old_data import redacted_step
 from tidelog.values.reference import Reference
 from tidelog_events.identity import queue_of
+from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_projections.projection import Projection
 from tidelog_projections.read import queries
 from tidelog_projections.read.access import may_lack_steps, readable_notes
-from tidelog_projections.read.archive import newest_archived
+from tidelog_projections.read.archive import ArchivedJob, newest_archived
 from tidelog_projections.read.diagnostics import LastError, last_error
 from tidelog_projections.read.job_traits import JobTries, job_tries
 from tidelog_projections.read.program import JobOperation, program
@@ -58,21 +61,26 @@ def _job_id(page: Page) -> JobId:
     return check_job_id("{queue}/{key}".format_map(page.request.path_params))
 
 
+async def _record(page: Page, job_id: JobId) -> tuple[JobRecord, ArchivedJob | None]:
+    """A job, and its row in the archive if only that has it. Raises `Problem` if it does not exist."""
+
+    async def lookup(tables: Projection) -> tuple[JobRecord, ArchivedJob | None] | None:
+        if (record := await tables.job(job_id)) is not None:
+            return record, None
+        archived = await tables.read(newest_archived, job_id)
+        return None if archived is None else (archived.record, archived)
+
+    if (found := await page.connections.find(job_id, lookup)) is None:
+        raise no_such_job(job_id)
+    return found
+
+
 @page("/jobs/{queue}/{key}", "job.html")
 async def job(page: Page) -> Variables:
     """A job with its history."""
     job_id = _job_id(page)
-    projection = await page.connections.projection()
-    record = await projection.job(job_id)
-    archived = None if record else await projection.read(newest_archived, job_id)
-    if archived is not None:
-        record = archived.record
-    if record is None:
-        raise Problem(
-            404,
-            f"No job has the id {job_id}. It may not be processed yet, it may have been deleted after its "
-            "retention time, or the id is misspelt.",
-        )
+    projection = await page.connections.tables(Writes.NONE)
+    record, archived = await _record(page, job_id)
     trace = trace_of(record.trace_context)
     now = wall_clock()
     is_readable = partial(may_read, page.visit.access, record.queue)
@@ -145,15 +153,13 @@ async def job(page: Page) -> Variables:
 async def large_value(page: Page) -> Response:
     """Download a large value. The job must refer to the value, so the user's scopes for the job apply."""
     job_id, connections = _job_id(page), page.connections
-    projection = await connections.projection()
-    record = await projection.job(job_id)
-    if record is None and (archived := await projection.read(newest_archived, job_id)):
-        record = archived.record
+    projection = await connections.tables(Writes.NONE)
+    record, _ = await _record(page, job_id)
     places: list[tuple[Any, str, str | None]] = [(record, "payload", None), (record, "output", None)]
     places += [
         (step, "value", step.child.job_id if step.child else None) for step in await projection.steps(job_id)
     ]
-    for row, name, child_id in places if record else ():
+    for row, name, child_id in places:
         reference = Reference.parse(getattr(row, name))
         if reference is None or reference.id != page.request.path_params["value_id"]:
             continue

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from starlette.datastructures import QueryParams
 
 from tidelog.client.errors import InvalidCommand
+from tidelog.client.freshness import Writes
 from tidelog.client.lists.bulk_actions import ACTIONS
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.explain.bulk_warnings import WARNINGS
@@ -83,7 +84,7 @@ async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     given = {name: list(filter(None, query.getlist(name))) for name in FILTERS}
     found = {name: (FILTERS[name], values) for name, values in given.items() if values}
     if "failure_group" in found:
-        projection = await page.connections.projection()
+        projection = await page.connections.tables(Writes.NONE)
         reason = await projection.read(failures.reason, query["failure_group"], query.get("queue") or None)
         reason = reason and visible_error(page.visit.access, reason, query.get("queue"))
         found["failure_group"] = "reason", [reason or query["failure_group"]]
@@ -95,13 +96,13 @@ async def arguments_of(page: Page, listed: list[JobSummary]) -> dict[JobId, Shor
     job_ids = [job.job_id for job in listed if page.allows(Scope.SENSITIVE, job.queue)]
     if not job_ids:
         return {}
-    found = await (await page.connections.projection()).read(jobs.values, job_ids, ["payload"])
+    found = await (await page.connections.tables(Writes.NONE)).read(jobs.values, job_ids, ["payload"])
     return {job_id: shorten(values["payload"] or b"") for job_id, values in found.items()}
 
 
 async def tries_of(page: Page, listed: list[JobSummary]) -> dict[JobId, JobTries]:
     """The tries of the jobs that have started."""
-    return await (await page.connections.projection()).read(
+    return await (await page.connections.tables(Writes.NONE)).read(
         job_tries, [job.job_id for job in listed if job.attempt]
     )
 
@@ -134,7 +135,7 @@ async def list_jobs(page: Page) -> Variables:
     query, now = page.request.query_params, wall_clock()
     tab, filters = read_tab(query), read_filter(query)
     shown = tab.narrow(filters, now)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     after = query.get("after") or None
     search, words = query.get("arguments", "").strip(), await filters_in_words(page)
     listing, refusal = None, None

@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from tidelog.admin.limit_texts import own_limits, spelled
 from tidelog.client.building.checking import check_queue
+from tidelog.client.freshness import Writes
 from tidelog.monitor.key_commands import execute_for_key
 from tidelog.monitor.pages.queue_limits import read_limit, store
 from tidelog.monitor.problems import Problem
@@ -62,7 +63,7 @@ async def key_table(page: Page, load: QueueLoad, now: Instant) -> ShownKeys:
     """The busiest keys of a queue, or the one in the query parameter `key`."""
     chosen = page.request.query_params.get("key") or None
     is_sample = chosen is None and any(load.depths[state] > 2 * SAMPLE for state in _UNFINISHED)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     found, total = await projection.read(
         keys.busiest_keys, load.settings.queue, now, limit=_MAX_KEYS, key=chosen, is_sample=is_sample
     )

@@ -4,6 +4,7 @@ import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidelog.client.freshness import Writes
 from tidelog.inspection.active_workers import all_active_workers
 from tidelog.log.port import LogError
 from tidelog.monitor.pages.job_list import with_arguments
@@ -55,7 +56,7 @@ async def now(page: Page) -> Variables:
     """Problems, the last hour, and what waits, runs and fails. Without Postgres, only the problems."""
     moment = wall_clock()
     try:
-        projection = await page.connections.projection()
+        projection = await page.connections.tables(Writes.NONE)
         has_jobs = await projection.read(queues.exist)
         has_worker = has_jobs or await _has_worker(page)
     except (LogError, ProjectionError) as error:
@@ -92,7 +93,7 @@ async def _work(page: Page, moment: Instant) -> _Work:
     if total > len(loads) and loads[-1].due.number:  # the omitted queues may have due jobs too
         due = JobCount(due.number, is_exact=False)
     names = [queue.settings.queue for queue in loads[:_MAX_MARKED]]
-    projection, changes = await page.connections.projection(), []
+    projection, changes = await page.connections.tables(Writes.NONE), []
     with suppress(QueryTimeout):  # the queues matter more than the flags in the chart
         changes = await projection.read(audit.of_queues, names, chart_start(page, moment))
     with_work = [queue for queue in loads if queue.due.number or queue.depths[JobState.LEASED]]

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from tidelog.admin.limit_texts import spelled
 from tidelog.client.building.checking import check_queue
-from tidelog.inspection.lag import wait_until_fresh
+from tidelog.client.freshness import Writes
 from tidelog.monitor.operations import execute
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, action
@@ -98,14 +98,13 @@ async def store(
     behind, that value is unknown. The command is then sent, since limits are for incidents.
     """
     connections, queue = page.connections, check_queue(page.request.path_params["queue"])
-    projection, topic = await connections.projection(), connections.settings.topics.transitions
-    if await wait_until_fresh(await connections.log(), topic, projection, queue):
+    if not await connections.can_show(Writes.ALL_DECIDED, queue):
         notice = (
             f"{label}: set to {new}. Postgres is behind, so this may have replaced a colleague's newer "
             "value, and the page may still show an older one. There is no need to send it again."
         )
     else:
-        current = await stored(projection)
+        current = await stored(await connections.tables(Writes.NONE))
         if current != page.visit.form.get("seen"):
             raise Problem(409, f"Nothing was stored. {label} had been changed to {current} meanwhile.")
         if current == new:  # the command would refill the tokens of a rate

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.admin.limit_texts import limit_texts
 from tidelog.client.building.checking import check_queue
+from tidelog.client.freshness import Writes
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.pages.keys import key_table
 from tidelog.monitor.pages.queue_limits import LABELS, limit_fields
@@ -62,7 +63,7 @@ async def chart_of(page: Page, now: Instant, queue: QueueName | None = None) -> 
     """What happened in the last hour, or in the period of the query parameter `last`."""
     shown = page.request.query_params.get("last", "")
     seconds, since = _column_seconds(page), chart_start(page, now)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     windows = await projection.read(
         statistics.activity,
         since=since,
@@ -85,7 +86,7 @@ async def chart_of(page: Page, now: Instant, queue: QueueName | None = None) -> 
 async def busiest(page: Page, now: Instant) -> Busiest:
     """At most 500 queues that the user may see: first the one whose oldest due job has waited longest."""
     patterns = page.visit.access.grants.queues(Scope.VIEW)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     return await projection.read(queues.busiest, now, limit=_MAX_QUEUES, patterns=patterns)
 
 
@@ -109,7 +110,7 @@ async def _load_without_jobs(page: Page, name: QueueName) -> QueueLoad:
 async def queue(page: Page) -> Variables:
     """One queue: its settings and who changed them, its work and its last hour."""
     name, now = check_queue(page.request.path_params["queue"]), wall_clock()
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     found = await projection.read(queues.loads, now, name)
     load = found[0] if found else await _load_without_jobs(page, name)
     running = JobFilter(queue=name, states=(JobState.LEASED,), order=JobOrder.EARLIEST)

@@ -5,6 +5,7 @@ from typing import Final
 
 from starlette.responses import RedirectResponse, Response
 
+from tidelog.client.freshness import Writes
 from tidelog.monitor.rendering.page import Page, Variables, action, local_part, page
 from tidelog.monitor.security.gate import UNUSABLE, address_of, cookie_name
 from tidelog.monitor.security.sessions import Sessions
@@ -28,7 +29,7 @@ async def sign_in(page: Page) -> Variables | Response:
             page.set_cookie(response, _next_cookie(page), text, LINK_SECONDS)
         return response
     link = page.visit.signer.read("link", query["code"])
-    if link is None or not await (await page.connections.projection()).read(use_link, link["id"]):
+    if link is None or not await (await page.connections.tables(Writes.NONE)).read(use_link, link["id"]):
         if page.visit.access.session:  # for example, a second click on the same link
             return RedirectResponse(after, 303)
         error = "This link has been used, is more than ten minutes old, or comes from another folder."

@@ -46,7 +46,7 @@ async def check_signal(page: Page) -> None:
     job_id, payload = check_job_id(form.get("job_id", "")), form.get("payload", "").encode()
     if not payload or not page.allows(Scope.ENQUEUE, queue_of(job_id)):  # `execute` refuses the latter
         return
-    job = await (await page.connections.projection()).job(job_id)
+    job = await page.connections.find(job_id, lambda tables: tables.job(job_id))
     awaited = None if job is None else _awaited_type(page, job.wire_name, form.get("name", ""))
     expected = "" if awaited is None else f" The handler expects the type `{formatannotation(awaited.hint)}`."
     try:

@@ -3,6 +3,7 @@
 from starlette.responses import Response
 
 from tidelog.admin.doctor.findings import Health
+from tidelog.client.freshness import Writes
 from tidelog.log.port import LogError
 from tidelog.monitor.operations import redrive_dead_letters
 from tidelog.monitor.rendering.page import Page, Variables, action, page
@@ -26,7 +27,7 @@ async def system(page: Page) -> Variables:
     except LogError:  # the findings report this error, with advice
         partitions, observers = [], []
     try:
-        positions = await (await connections.projection()).positions()
+        positions = await (await connections.tables(Writes.NONE)).positions()
     except ProjectionError:
         positions = {}
     return {

@@ -3,6 +3,7 @@
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidelog.client.freshness import Writes
 from tidelog.explain.why.answer import ReasonCode
 from tidelog.explain.why.holds import HEADLINES, DueJob, holds
 from tidelog.monitor.pages.job_list import arguments_of
@@ -46,7 +47,7 @@ async def list_upcoming(page: Page) -> Variables:
     queue = QueueName(query["queue"]) if query.get("queue") else None
     period = query["next"] if query.get("next") in _HOURS else "24 hours"
     until = Instant(now + _HOURS[period] * _HOUR)
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     workers = await page.connections.active_workers()
     # The template calls `problem` and `reason` with an entry and `found`.
     return {

@@ -8,6 +8,7 @@ from pydantic import BaseModel, Field, ValidationError
 from starlette.responses import Response
 
 from tidelog.client.building.checking import check_queue
+from tidelog.client.freshness import Writes
 from tidelog.explain.whatif import process
 from tidelog.explain.whatif.answer import UnknownQueue, WhatIf, find_queue
 from tidelog.explain.whatif.question import BadQuestion, Question, parse_changes
@@ -54,7 +55,7 @@ async def _ask(connections: Connections, queue: str, given: Parameters) -> WhatI
         changes = parse_changes(name, **given.model_dump(exclude={"since", "until", "slots"}))
         since, until = _time("since", given.since, now), _time("until", given.until, now)
         question = Question(name, since, until, given.slots, changes)
-        await find_queue(await connections.projection(), name)
+        await find_queue(await connections.tables(Writes.NONE), name)
         return await process.ask(connections.settings, question)
     except BadQuestion as error:
         raise Problem(422, str(error)) from None
@@ -88,4 +89,7 @@ async def what_if_page(page: Page) -> Variables:
         raise RequestValidationError(error.errors()) from None
     found = await _ask(page.connections, page.request.path_params["queue"], given)
     backlog = JobFilter(queue=found.queue, states=(JobState.SCHEDULED,), until=found.since)
-    return {"found": found, "older": await (await page.connections.projection()).read(jobs.count, backlog)}
+    return {
+        "found": found,
+        "older": await (await page.connections.tables(Writes.NONE)).read(jobs.count, backlog),
+    }

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from tidelog.client.freshness import Writes
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, WorkerStatus
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
@@ -62,7 +63,7 @@ async def worker(page: Page) -> Variables:
     if found is None:
         raise Problem(404, f"There is no worker {worker_id}. Silent ones are forgotten after a week.")
     running = JobFilter(worker_id=worker_id, states=(JobState.LEASED,))
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     return {
         "worker": found,
         "is_silent": is_silent(found, wall_clock()),

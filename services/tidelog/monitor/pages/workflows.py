@@ -4,6 +4,7 @@ from typing import Final
 
 from starlette.responses import Response
 
+from tidelog.client.freshness import Writes
 from tidelog.client.repairing import sentences_about_left
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
@@ -43,7 +44,7 @@ _STATES: Final = (
 @page("/workflows", "workflows.html", interval=2.0)
 async def list_workflows(page: Page) -> Variables:
     """Workflows with their progress, the newest first."""
-    projection = await page.connections.projection()
+    projection = await page.connections.tables(Writes.NONE)
     after = page.request.query_params.get("after") or None
     return {"found": projection.read(workflows.page, after=after)}
 
@@ -52,8 +53,8 @@ async def list_workflows(page: Page) -> Variables:
 async def workflow(page: Page) -> Variables:
     """One workflow as a graph, and as a table."""
     workflow_id = page.request.path_params["workflow_id"]
-    projection = await page.connections.projection()
-    found = await projection.workflow(workflow_id)
+    projection = await page.connections.tables(Writes.NONE)
+    found = await page.connections.find(None, lambda tables: tables.workflow(workflow_id))
     if found is None:
         raise Problem(404, f"No job has the workflow id {workflow_id}, or all have been deleted.")
     groups = found.groups(merge_similar=len(found.steps) > _MAX_NODES)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from tidelog.client.freshness import Writes
 from tidelog.monitor.connections import Connections
 from tidelog.util.clock import cancel_and_wait, pause, unless_stopped
 from tidelog_events.errors import TidelogError
@@ -152,7 +153,7 @@ class Live:
             # If Postgres is frozen, the pages try to render, and so tell their users.
             alarm = asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._announce_change)
             try:
-                projection = await self._connections.projection()
+                projection = await self._connections.tables(Writes.NONE)
                 positions = await projection.positions()
                 if time.monotonic() - asked_at > _LAG_SECONDS:
                     self._behind = await self._connections.seconds_behind()

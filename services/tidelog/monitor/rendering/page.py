@@ -15,6 +15,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from tidelog.admin.doctor.findings import Finding
+from tidelog.client.freshness import Writes
 from tidelog.explain.why.ending import cancelled_because
 from tidelog.monitor.connections import Connections
 from tidelog.monitor.problems import Problem
@@ -287,7 +288,7 @@ class Page:
         notice = self.visit.signer.read("notice", self.request.cookies.get(self.notice_cookie, ""))
         if notice is not None:
             self.notice = notice["text"]
-            if notice["position"] and not await self.connections.catch_up(*notice["position"]):
+            if notice["position"] and not await self.connections.can_show(dict([notice["position"]])):
                 self.notice += " This page will show it in a moment."
             self.connections.look_again()
 
@@ -415,7 +416,7 @@ async def _to_own_queue(page: Page) -> Response | None:
         return None
     names = [pattern for pattern in patterns if "*" not in pattern]
     if not names:
-        projection = await page.connections.projection()
+        projection = await page.connections.tables(Writes.NONE)
         found = await projection.read(queues.busiest, wall_clock(), limit=1, patterns=patterns)
         names = [load.settings.queue for load in found.loads]
     return RedirectResponse(page.here(queue=names[0]) if names else page.url("/queues"), 303)

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from tidelog.client.freshness import Writes
 from tidelog_postgres.errors import ProjectionError
 from tidelog_projections.read.queries import end_sessions, has_session_ended
 
@@ -43,7 +44,9 @@ class Sessions:
             return False
         try:
             async with asyncio.timeout(_CHECK_SECONDS if session in self._known else None):
-                has_ended = await (await self._connections.projection()).read(has_session_ended, session)
+                has_ended = await (await self._connections.tables(Writes.NONE)).read(
+                    has_session_ended, session
+                )
                 if not has_ended:
                     await self._save()
         except ProjectionError, TimeoutError:
@@ -65,7 +68,7 @@ class Sessions:
     async def _save(self) -> ProjectionError | None:
         if ended := set(self._unsaved):
             try:
-                await (await self._connections.projection()).read(end_sessions, ended)
+                await (await self._connections.tables(Writes.NONE)).read(end_sessions, ended)
             except ProjectionError as error:
                 return error
             self._unsaved -= ended

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from tidelog.client.freshness import Writes
+from tidelog.client.reading import tables_to_explain
 from tidelog.explain.why import ask_why
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_error, visible_errors, visible_progress
@@ -109,13 +111,9 @@ async def ask_why_as(access: Access, connections: Connections, job_id: JobId) ->
         )
         return visible_errors(access, replace(found, calls=calls), queue_of(job_id))
 
-    answer = await ask_why(
-        await connections.log(),
-        connections.settings.topics,
-        await connections.projection(),
-        job_id,
-        visible=shown,
-    )
+    log = await connections.log()
+    projection, behind = await tables_to_explain(connections.reads, job_id)
+    answer = await ask_why(log, connections.settings.topics, projection, job_id, behind=behind, visible=shown)
     return visible_why(access, answer)
 
 
@@ -141,7 +139,9 @@ async def ask_timeline_as(access: Access, connections: Connections, job_id: JobI
         jobs = tuple(each for each in part.jobs if may_view(access, each))
         return replace(part, jobs=jobs, job_count=part.job_count - len(part.jobs) + len(jobs))
 
-    found = await connections.timelines.get(await connections.log(), await connections.projection(), job_id)
+    log = await connections.log()
+    await connections.can_show(Writes.ALL_DECIDED, job_id)
+    found = await connections.find(job_id, lambda tables: connections.timelines.get(log, tables, job_id))
     if found is None:
         return None
     return replace(found, before=tuple(map(shown, found.before)), after=tuple(map(shown, found.after)))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tidelog.client.reading import LazyProjection
+from tidelog.client.lazy_projection import LazyProjection
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.topics import Source
 from tidelog.roles.observer.topics.records import job_id_prefix

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from tidelog.client.errors import unexpected_reply
-from tidelog.client.reading import LazyProjection
+from tidelog.client.lazy_projection import LazyProjection
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.encoding import stored_command
 from tidelog.handler.topics import Source

@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from tidelog.client.client import Client
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import partition_of_job
 from tidelog.handler.emitting import Emitter
 from tidelog.roles.worker.driver_port import SHUTDOWN_CANCEL_SECONDS, StopReason
@@ -256,7 +257,7 @@ class ValueWriter:
         self._due.clear()
 
     async def _write(self, due: list[AttemptValues]) -> None:
-        model = await self._client.reads.model()
+        model = await self._client.reads.showing(Writes.NONE, timeout=0)
         if new := [each for each in due if each.total is None]:
             tails = await model.values_tails({each.run.grant.job_id for each in new})
             for each in new:
