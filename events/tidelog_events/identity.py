@@ -7,6 +7,7 @@ the partition of a job.
 import re
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import count
 from typing import Final, NewType
 
 from tidelog_events.bounds import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_SCHEDULED_KEY_CHARS
@@ -160,6 +161,12 @@ def murmur2(data: bytes) -> int:
 def partition_of(name: str, partitions: int) -> Partition:
     """The partition of a queue, or of a client id on `replies`, as Kafka's default partitioner chooses it."""
     return Partition(partition_of_key(name.encode(), partitions))
+
+
+def queue_in(partition: int, partitions: int) -> QueueName:
+    """A name with which a command reaches a partition. It need not be that of an existing queue."""
+    names = (QueueName(f"schedules-{number}") for number in count())
+    return next(name for name in names if partition_of(name, partitions) == partition)
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:

@@ -57,6 +57,7 @@ CHANGING = [
     ["signal-job", "q/k", "approval"],
     ["skip", "q/k"],
     ["fair", "q", "on"],
+    ["retire", "shop"],
     ["keys", "--all-queues", "--key", "k", "--pause"],
 ]
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}

@@ -16,6 +16,8 @@ from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics
+from tidelog_events.commands import DeclareLimits
+from tidelog_events.limits import Limits
 from tidelog_events.zones import ZoneDatabase
 from tidelog_projections.projection import Projection
 
@@ -78,6 +80,22 @@ def test_a_schedule_is_shown_and_removed(running: Installation) -> None:
     for command in ("schedule", "unschedule", "trigger"):
         missing = running.run(command, "shown/new-year")
         assert (missing.exit_code, missing.stdout) == (1, "ScheduleNotFound\n")
+
+
+def test_retire_refuses_an_unknown_name_and_an_application_that_has_just_declared(
+    running: Installation,
+) -> None:
+    async def declare() -> None:
+        async with (
+            await open_log(running.variables["TIDELOG_LOG"]) as log,
+            Client.open(log, Topics()) as client,
+        ):
+            await client.execute(DeclareLimits(actor="app news", queues={"letters": Limits(limit=1)}))
+
+    asyncio.run(declare())
+    for name, result in (("nesw", "NotFound"), ("news", "MayRun")):
+        done = running.run("retire", name)
+        assert (done.exit_code, done.stdout) == (1, f"{result}\n")
 
 
 def test_the_errors_of_schedules_are_shown(installation: Installation) -> None:

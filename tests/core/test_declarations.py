@@ -1,5 +1,7 @@
 """Which schedules end when workers declare theirs, and above all which stay."""
 
+import random
+
 import pytest
 from tests.core import playing
 from tests.core.stored import StoredPartition
@@ -26,8 +28,8 @@ class Site:
         self.partition.commit()
         return next(each.answer for each in decision.outputs if isinstance(each, OutgoingReply))
 
-    def put(self, name, actor=SHOP, **fields):
-        self.do(playing.put_schedule(f"q/{name}", "0 3 * * *", actor=actor, **fields))
+    def put(self, name, actor=SHOP, cron="0 3 * * *"):
+        self.do(playing.put_schedule(f"q/{name}", cron, actor=actor))
 
     def declare(self, worker, *names, application=SHOP, rounds=1, **fields):
         command = {"type": "declare_schedules", "queue": "q", "worker_id": worker, "application": application}
@@ -135,7 +137,8 @@ def test_an_application_without_a_name_removes_only_the_schedules_of_its_job_typ
 
 
 def test_a_worker_that_was_taken_for_gone_learns_what_it_must_put_again(site):
-    site.declare("new", "hourly", rounds=7)
+    assert site.declare("new", "hourly", rounds=7).missing == ("q/hourly",)
+    site.put("hourly")
     assert site.schedules == {"hourly"}
     assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
 
@@ -145,3 +148,84 @@ def test_a_schedule_that_an_operator_has_removed_is_not_missing_even_after_a_tak
         site.do(playing.remove_schedule(f"q/{name}"))
     site.partition.restart()
     assert site.declare("old", "nightly", "hourly").missing == ()
+
+
+def test_a_paused_schedule_outlasts_a_time_in_which_no_worker_declares_it(site):
+    site.do({"type": "pause_schedule", "schedule_id": "q/nightly"})
+    site.declare("old", leaves=True)
+    assert site.declare("other", rounds=20).others == 1
+    site.start("restarted", "nightly", "hourly")
+    assert site.partition.state.schedules["q/nightly"].paused
+
+
+def test_a_schedule_that_nobody_declares_ends_once_it_is_resumed(site):
+    site.do({"type": "pause_schedule", "schedule_id": "q/nightly"})
+    site.declare("old", leaves=True)
+    site.start("new", "hourly")
+    site.do({"type": "resume_schedule", "schedule_id": "q/nightly"})
+    assert site.declare("new", "hourly").removed == ("q/nightly",)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_once_the_live_workers_agree_their_definition_applies(seed):
+    """Workers of two versions start, stop and die, some of them before their first declaration."""
+    rng = random.Random(seed)  # noqa: S311
+    site, live, versions = Site(), {}, ["0 3 * * *", "0 4 * * *"]
+
+    def declare(worker):
+        if site.declare(worker, "nightly").missing and rng.random() < 0.9:  # a reply may get lost
+            site.put("nightly", cron=live[worker])
+
+    def end(worker):
+        del live[worker]
+        if rng.random() < 0.5:
+            site.declare(worker, "nightly", leaves=True)
+
+    def start(worker):
+        live[worker] = rng.choice(versions)
+        site.put("nightly", cron=live[worker])
+
+    start("first")
+    declare("first")
+    for number in range(30):
+        action = rng.choice(["start", "start", "round", "round", "end", "takeover"])
+        if action == "start":
+            start(f"w{number}")
+            if rng.random() < 0.8:
+                declare(f"w{number}")
+        elif action == "round":
+            declare(rng.choice(list(live)))
+        elif action == "end" and len(live) > 1:
+            end(rng.choice(list(live)))
+        elif action == "takeover":
+            site.partition.restart()
+    winner = rng.choice(list(live.values()))
+    for worker in [each for each in live if live[each] != winner]:
+        end(worker)
+    for worker in list(live) * 15:
+        declare(worker)
+    assert site.partition.state.schedules["q/nightly"].cron == winner
+    assert not any(site.declare(worker, "nightly").missing for worker in live)
+
+
+def test_during_a_deploy_an_old_worker_is_not_asked_to_undo_the_new_definition(site):
+    site.put("hourly", cron="0 4 * * *")
+    assert site.declare("new", "hourly").missing == ("q/hourly",)
+    assert site.declare("old", "nightly", "hourly").missing == ()
+    site.partition.restart()
+    assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
+
+
+def test_no_worker_is_asked_to_undo_the_definition_of_an_operator(site):
+    site.put("hourly", actor="ann", cron="0 4 * * *")
+    assert site.declare("old", "nightly", "hourly").missing == ()
+
+
+def test_retiring_an_application_removes_only_the_schedules_that_it_has_declared(site):
+    site.put("customer-7", actor=None)
+    site.start("blog", "digest", application="app blog")
+    retire = {"type": "retire_application", "queue": "q", "application": SHOP}
+    assert site.do(retire).may_run
+    fire_timers(site.partition.state, Instant(site.partition.state.now + 60 * SECOND))
+    assert site.do(retire).schedules == ("q/hourly", "q/nightly")
+    assert site.schedules == {"customer-7", "digest"}

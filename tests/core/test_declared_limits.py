@@ -6,7 +6,10 @@ import random
 import pytest
 from tests.core.stored import StoredPartition
 
+from tidelog.core.changelog import restore
 from tidelog.core.decide import decide
+from tidelog.core.decision import OutgoingReply
+from tidelog.core.state.retention import Retention
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
 from tidelog_events.transitions import ConcurrencyLimitSet, Leased, Transition
@@ -27,9 +30,13 @@ class Site:
         decision = decide(self.partition.state, command, Instant(second * SECOND), (0,))
         self.events += [each for each in decision.outputs if isinstance(each, Transition)]
         self.partition.commit()
+        return next(each.answer for each in decision.outputs if isinstance(each, OutgoingReply))
 
-    def declare(self, second, **limits):
-        self.do(second, "declare_limits", queues={"q": limits})
+    def declare(self, second, application=None, **limits):
+        return self.do(second, "declare_limits", actor=application, queues={"q": limits})
+
+    def retire(self, second, application):
+        return self.do(second, "retire_application", queue="q", application=application)
 
 
 def rounds_of_host(rng, limits, start, end):
@@ -102,3 +109,62 @@ def test_an_override_without_a_limit_outlasts_a_rollback_to_code_without_declara
     site.partition.restart()
     site.declare(100, limit=5)
     assert site.changes == [(0, 5), (1, None)]
+
+
+def test_another_application_ends_no_declaration_even_after_a_takeover():
+    site = Site()
+    site.declare(0, "app shop", limit=1)
+    for second in range(0, 600, 10):
+        if second == 300:
+            site.partition.restart()
+        assert site.declare(second, "app news", limit=7).stricter == ("app shop",)
+    for second in range(600, 670, 10):
+        assert site.declare(second, "app shop", limit=3).stricter == ()
+    assert site.changes == [(0, 1), (660, 3)]
+
+
+def test_an_application_does_not_take_along_the_equal_declaration_of_another():
+    site = Site()
+    site.declare(0, "app shop", limit=1)
+    site.declare(0, "app news", limit=1)
+    for second in range(10, 200, 10):
+        site.declare(second, "app news")
+    assert site.changes == [(0, 1)]
+
+
+@pytest.mark.parametrize(("claimed", "changes"), [(True, [(0, 1)]), (False, [(0, 1), (70, None)])])
+def test_a_declaration_that_the_last_release_has_stored_belongs_to_whoever_repeats_it(claimed, changes):
+    site = Site()
+    site.declare(0, "app shop", limit=1)
+    entry = json.loads(site.partition.changelog["q"])
+    del entry["_applications"]
+    site.partition.changelog["q"] = json.dumps(entry).encode()
+    site.partition.state = restore(site.partition.changelog.items(), 0, 1, Retention()).state
+    if claimed:
+        site.declare(5, "app shop", limit=1)
+    for second in range(10, 200, 10):
+        site.declare(second, "app news")
+    assert site.changes == changes
+
+
+def test_retiring_an_application_ends_only_its_own_limits_and_keeps_overrides():
+    site = Site()
+    site.declare(0, "app shop", limit=1, key_limit=1)
+    site.declare(0, "app news", limit=7)
+    site.do(0, "set_key_limit", queue="q", limit=2)
+    assert site.retire(60, "app shop").queues == ("q",)
+    for second in range(70, 200, 10):
+        site.declare(second, "app news", limit=7)
+    assert site.changes == [(0, 1), (60, 7)]
+    assert site.partition.state.settings["q"].key_limit == 2
+    assert site.retire(200, "app shop").queues == ()
+
+
+def test_an_application_is_not_retired_within_a_minute_of_its_declaration_or_of_a_takeover():
+    site = Site()
+    site.declare(0, "app shop", limit=1)
+    assert site.retire(59, "app shop").may_run
+    site.partition.restart()
+    assert site.retire(1_000, "app shop").may_run
+    assert site.changes == [(0, 1)]
+    assert site.retire(1_060, "app shop").queues == ("q",)

@@ -39,7 +39,7 @@ OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
     - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
     - {"declare_schedules", "declare_handlers", "withdraw_claims", "declare_limits"}
-    - {"reset_limits"}  # only clients send it, and the audit has each limit that it changes
+    - {"reset_limits", "retire_application"}  # only clients send them, and the audit has what they change
 )
 JOB_FIELDS = {
     "payload": {"order": 17},

@@ -361,6 +361,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "expire_worker",
         "declare_schedules",
         "declare_limits",
+        "retire_application",
         "reset_limits",  # the audit has each limit that it changes
         "declare_handlers",
         "withdraw_claims",

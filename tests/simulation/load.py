@@ -31,7 +31,7 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import DeclareLimits, DeclareSchedules, WatchJob
+from tidelog_events.commands import DeclareLimits, DeclareSchedules, RetireApplication, WatchJob
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
@@ -709,8 +709,10 @@ async def declare_limits(actor):
         rate = {"limit": choose([2, 5]), "window_seconds": 1, "burst": 2}
         limits = {"limit": choose([None, 2, 3]), choose(["rate", "key_rate"]): rate}
         limits |= {"key_limit": choose([None, 1, 2]), "fair": choose([False, True])}
-        await insist(client.execute, check_command(DeclareLimits, queues={actor.queue: limits}))
+        command = check_command(DeclareLimits, actor="app shop", queues={actor.queue: limits})
+        await insist(client.execute, command)
         await asyncio.sleep(actor.rng.uniform(0, 6))
+    await insist(client.execute, check_command(RetireApplication, queue=actor.queue, application="app shop"))
     if actor.rng.random() < 0.5:
         await insist(client.reset_limits, actor.queue)
 

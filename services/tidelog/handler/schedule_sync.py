@@ -66,7 +66,7 @@ class ScheduleSync:
         await unless_stopped(stop, self._keep_putting(stop))
 
     def put_again(self, schedule_ids: Iterable[ScheduleId]) -> None:
-        """Create schedules again that an engine has removed. Any thread may call this."""
+        """Put schedules again, as an engine has asked. Any thread may call this."""
 
         def add() -> None:
             self._missing |= {each: self.declared[each] for each in schedule_ids}
@@ -96,8 +96,9 @@ class ScheduleSync:
         failures = [result for result in results if isinstance(result, BaseException)]
         if failures:
             raise failures[0]
-        self.in_place.set()
-        _logger.info("Declared schedules in place: %d", len(self.declared))
+        if not self.in_place.is_set():
+            self.in_place.set()
+            _logger.info("Declared schedules in place: %d", len(self.declared))
 
     async def _put_one(self, client: Client, schedule: Schedule) -> None:
         try:

@@ -1,8 +1,12 @@
-"""Removes the schedules that an application's code no longer declares (docs/how-to/schedules.md).
+"""Keeps the schedules of an application as its running code declares them (docs/how-to/schedules.md).
 
 A schedule belongs to whoever has put it last, and stores which workers of that application declare it. It is
 removed when one of these workers declares others, and none that declares this one is left. So during a
 rolling deploy the schedules of both versions exist, and an application without workers keeps all that it has.
+A paused schedule stays, since it creates no jobs, and would come back without its pause.
+
+The definition is that of the newest worker that declares the schedule. Whenever that may no longer hold, the
+engine asks this worker to put the schedule again.
 """
 
 from typing import Final
@@ -13,7 +17,7 @@ from tidelog.core.state.declarers import Declarers
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.schedule_index import ScheduleEntry
 from tidelog_events.commands import DeclareSchedules
-from tidelog_events.identity import WorkerId
+from tidelog_events.identity import ScheduleId, WorkerId
 from tidelog_events.replies import DeclarationReply, Result
 from tidelog_events.transitions import ScheduleRemoved
 
@@ -32,14 +36,15 @@ def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
         decision.reply(command, Result.OK, DeclarationReply)
         return
     if declarers.schedules:  # elsewhere, workers never say that they leave, so their entries would pile up
+        state.declared_at[application] = decision.now
         for silent in declarers.hear(worker_id):
             _forget(state, application, silent)
     others = [
         each
-        for each in _schedules_of(state, application)
+        for each in schedules_of(state, application)
         if _owns(command, each) and worker_id not in (each.declared_by or ())
     ]
-    removed = tuple(each.schedule_id for each in others if not each.declared_by)
+    removed = tuple(each.schedule_id for each in others if not (each.declared_by or each.paused))
     for schedule_id in removed:
         emit_change(decision, ScheduleRemoved, schedule_id, application)
     undeclared.update(removed)
@@ -47,10 +52,20 @@ def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
         command,
         Result.OK,
         DeclarationReply,
-        missing=tuple(each for each in command.schedules if each in undeclared),
+        missing=tuple(each for each in command.schedules if _must_put(state, worker_id, each)),
         removed=removed,
         others=len(others) - len(removed),
     )
+
+
+def _must_put(state: PartitionState, worker_id: WorkerId, schedule_id: ScheduleId) -> bool:
+    """Whether a worker that declares a schedule must put it again."""
+    schedule = state.schedules.get(schedule_id)
+    if schedule is None:
+        return schedule_id in state.schedule_index.undeclared
+    if schedule_id in state.schedule_index.confirmed or not schedule.declared_by:
+        return False
+    return schedule.declared_by[-1] == worker_id
 
 
 def forget_dead_worker(state: PartitionState, worker_id: WorkerId) -> None:
@@ -67,8 +82,9 @@ def _owns(command: DeclareSchedules, schedule: ScheduleEntry) -> bool:
 
 def _forget(state: PartitionState, application: str, worker_id: WorkerId) -> None:
     _declarers_of(state, application).forget(worker_id)
-    for schedule in _schedules_of(state, application):
+    for schedule in schedules_of(state, application):
         if schedule.declared_by and worker_id in schedule.declared_by:
+            state.schedule_index.confirmed.discard(schedule.schedule_id)
             schedule.declared_by.remove(worker_id)
             state.schedules.changed[schedule.schedule_id] = None
 
@@ -83,7 +99,8 @@ def _declarers_of(state: PartitionState, application: str) -> Declarers:
     return known[application]
 
 
-def _schedules_of(state: PartitionState, application: str) -> list[ScheduleEntry]:
+def schedules_of(state: PartitionState, application: str) -> list[ScheduleEntry]:
+    """The schedules that workers of an application have declared."""
     declarers = _declarers_of(state, application)
     existing = filter(None, map(state.schedules.get, sorted(declarers.schedules)))
     own = [each for each in existing if _was_declared(each, application)]

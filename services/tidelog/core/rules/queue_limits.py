@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.queue_control import await_extra_jobs
+from tidelog.core.state.entities import LimitsDeclaration
 from tidelog.core.state.silences import Silences
 from tidelog_events.commands import (
     DeclareLimits,
@@ -39,33 +40,50 @@ from tidelog_events.transitions import (
 
 def declare_limits(decision: Decision, command: DeclareLimits) -> None:
     """Note what a worker declares for the queues that it serves, and end the declarations that are silent."""
+    application = command.actor or ""
     limited = 0
+    stricter: set[str] = set()
     for queue, limits in sorted(command.queues.items()):
-        if _hear(decision, command, queue, limits):
+        declarations = _hear(decision, command, queue, limits)
+        if declarations:
             limited += 1
-    decision.reply(command, Result.OK, LimitsReply, limited=limited)
+        for owner, other in declarations:
+            if owner is not None and owner != application and strictest([limits, other]) != limits:
+                stricter.add(owner)
+    decision.reply(command, Result.OK, LimitsReply, limited=limited, stricter=tuple(sorted(stricter)))
 
 
-def _hear(decision: Decision, command: DeclareLimits, queue: QueueName, limits: Limits) -> bool:
-    """Count the declaration of one queue. Returns whether the queue has declared limits afterwards."""
+def _hear(
+    decision: Decision, command: DeclareLimits, queue: QueueName, limits: Limits
+) -> tuple[LimitsDeclaration, ...]:
+    """Count the declaration of one queue. Returns all that the queue has afterwards."""
     state = decision.state
     before = state.settings[queue].declarations if queue in state.settings else ()
     if not before and limits == UNLIMITED:
-        return False
+        return ()
+    application = command.actor or ""
+    state.declared_at[application] = decision.now
     # An engine that is behind may take minutes between two rounds of a worker, so its own clock will not do.
     at = decision.now if command.sent_at is None else min(command.sent_at, decision.now)
     if queue not in state.silences:
-        state.silences[queue] = Silences(before, at)
-    declarations = state.silences[queue].hear(limits, at)
+        state.silences[queue] = Silences(before)
+    declarations = state.silences[queue].hear(application, limits, at)
     if not declarations:
         del state.silences[queue]
     if declarations != before:
-        settings = state.queue(queue).settings
-        settings.declarations = declarations
-        state.save_settings(settings)
-        overrides = overridden(settings.limits, settings.declared, settings.overrides)
-        _apply(decision, queue, strictest(declarations), overrides, command.actor)
-    return bool(declarations)
+        set_declarations(decision, queue, declarations, command.actor)
+    return declarations
+
+
+def set_declarations(
+    decision: Decision, queue: QueueName, declarations: tuple[LimitsDeclaration, ...], actor: str | None
+) -> None:
+    """Store the declarations of a queue, and put their strictest values into effect."""
+    settings = decision.state.queue(queue).settings
+    settings.declarations = declarations
+    decision.state.save_settings(settings)
+    overrides = overridden(settings.limits, settings.declared, settings.overrides)
+    _apply(decision, queue, strictest(settings.declared_limits), overrides, actor)
 
 
 def reset_limits(decision: Decision, command: ResetLimits) -> None:

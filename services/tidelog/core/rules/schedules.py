@@ -65,7 +65,12 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
     former_owner = None if existing is None else existing.application
     retry, is_pinned = stored_retry(command.retry)
     command = replace(command, retry=retry)
-    if existing is not None and existing.error is None and _is_same(existing, command):
+    is_same = existing is not None and _is_same(existing, command)
+    if existing is None or is_same:
+        decision.state.schedule_index.confirmed.add(command.schedule_id)
+    else:
+        decision.state.schedule_index.confirmed.discard(command.schedule_id)
+    if existing is not None and existing.error is None and is_same:
         _note_put(decision.state, command, former_owner, is_pinned=is_pinned)
         decision.reply(command, Result.OK)
         return
@@ -126,6 +131,8 @@ def change_schedule(decision: Decision, command: RemoveSchedule | PauseSchedule 
 def emit_change(decision: Decision, cls: _Change, schedule_id: ScheduleId, actor: str | None) -> None:
     """Handle the due ticks of a schedule, and then remove, pause or resume it."""
     _tick_if_due(decision, schedule_id)
+    if cls is ScheduleRemoved:
+        decision.state.schedule_index.confirmed.discard(schedule_id)
     fields = decision.event_fields()
     decision.emit(cls(**fields, actor=actor, schedule_id=schedule_id, queue=queue_of(schedule_id)))
 

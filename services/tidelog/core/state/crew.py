@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from tidelog.core.state.entities import Job
-from tidelog.core.state.kinds import Choice, Stage, Trial, Withheld
+from tidelog.core.state.kinds import Choice, Stage, TrialJob, Withheld
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros, later
 
@@ -266,7 +266,7 @@ class Crew:
         if now < member.rest.until:
             return choice._replace(until=min([member.rest.until, *room_ends]))
         return choice._replace(
-            trial=Trial.FIRST if room_ends else Trial.LAST, until=min(room_ends, default=None)
+            trial=TrialJob.FIRST if room_ends else TrialJob.LAST, until=min(room_ends, default=None)
         )
 
     def _witnesses(self, member: _Member, streak: _Streak) -> list[_Member]:

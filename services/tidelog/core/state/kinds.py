@@ -44,7 +44,7 @@ class Withheld(NamedTuple):
     least: Stage
 
 
-class Trial(Enum):
+class TrialJob(Enum):
     """Which of its withheld jobs a worker gets between two rests."""
 
     FIRST = auto()
@@ -68,7 +68,7 @@ class Choice(NamedTuple):
     taken: frozenset[str] | None = None
     withheld: frozenset[Withheld] = frozenset()
     until: Instant | None = None
-    trial: Trial | None = None
+    trial: TrialJob | None = None
 
     def allows(self, kind: Kind) -> bool:
         """Whether the worker may get jobs of a kind."""
@@ -79,7 +79,7 @@ class Choice(NamedTuple):
         return self.taken is not None and kind[0] not in self.taken
 
     def _may_try(self, kind: Kind) -> bool:
-        return self.trial is Trial.LAST or (self.trial is Trial.FIRST and kind[1] is not _FAILED)
+        return self.trial is TrialJob.LAST or (self.trial is TrialJob.FIRST and kind[1] is not _FAILED)
 
     def withholds(self, kind: Kind) -> bool:
         """Whether the worker gets jobs of a kind only as a trial."""

@@ -141,6 +141,10 @@ class PartitionState:
         self.pause_timers: Timers[QueueName] = Timers()
         self.silences: dict[QueueName, Silences] = {}
         """Those of the queues with declared limits. A queue gets them at its next declaration."""
+        self.declared_at: dict[str, Instant] = {}
+        """When a worker of each application has last declared something that this partition has."""
+        self.served_since: Instant | None = None
+        """The time of the first decision after the takeover."""
         self.has_backlog = False
         """Whether the log has commands from before a takeover. A signal may be among them, so none times out
         before they are decided."""

@@ -53,6 +53,8 @@ class ScheduleIndex:
         declarers: the workers of each application that has declared its schedules since the takeover.
         undeclared: the schedules that were removed since then because nobody declared them. A worker that
             still does puts them again, unlike those that an operator has removed.
+        confirmed: the schedules whose definition is known to be that of the newest worker that declares them.
+            A put that changes a definition does not show that, since its worker may die before it declares.
     """
 
     zones: ZoneDatabase = BUNDLED
@@ -61,6 +63,7 @@ class ScheduleIndex:
     timers: Timers[ScheduleId] = field(default_factory=Timers)
     declarers: dict[str, Declarers] = field(default_factory=dict, compare=False)
     undeclared: set[ScheduleId] = field(default_factory=set, compare=False)
+    confirmed: set[ScheduleId] = field(default_factory=set, compare=False)
 
     @property
     def is_outdated(self) -> bool:

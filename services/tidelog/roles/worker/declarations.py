@@ -22,6 +22,7 @@ from tidelog_events.identity import (
     ScheduleId,
     WorkerId,
     partition_of,
+    queue_in,
     queue_of,
 )
 from tidelog_events.replies import AnyReply, DeclarationReply
@@ -94,11 +95,10 @@ class Declarations:
         if self._job_types is not None:
             own = [each for each in self._job_types if self._has(partition, each[0])]
             job_types = tuple(f"{queue}/{name}" for queue, name in own)
-        queues = (QueueName(f"schedules-{number}") for number in count())
         command = DeclareSchedules(
             command_id=CommandId(f"{_PREFIX}{partition}"),
             reply_to=None if leaves else ClientId(worker),
-            queue=next(queue for queue in queues if self._has(partition, queue)),
+            queue=queue_in(partition, self._partitions),
             worker_id=worker,
             application=self._sync.actor,
             schedules=self._ids_in(partition),

@@ -94,6 +94,7 @@ class LimitDeclarations:
         self._repeat = asyncio.Event()
         self._has_logged_wait = False
         self._has_logged_refusal = False
+        self._logged_stricter: set[str] = set()
 
     @property
     def held(self) -> list[QueueName]:
@@ -133,6 +134,7 @@ class LimitDeclarations:
         if isinstance(reply, LimitsReply):
             declaration.is_quiet = not reply.limited
             self._release(declaration)
+            self._log_stricter(reply.stricter)
         elif isinstance(reply, InvalidReply):
             declaration.is_quiet = all(each == UNLIMITED for each in declaration.queues.values())
             self._log_refusal(declaration, reply)
@@ -147,6 +149,16 @@ class LimitDeclarations:
         declaration.held = []
         if not self.held:
             self._all_apply.set()
+
+    def _log_stricter(self, applications: Iterable[str]) -> None:
+        for application in applications:
+            if application not in self._logged_stricter:
+                self._logged_stricter.add(application)
+                _logger.info(
+                    "Another application, %r, declares stricter limits for a queue of this worker. If it no"
+                    " longer runs, end them with `tidelog retire`.",
+                    application,
+                )
 
     def _log_wait(self) -> None:
         if self.held and not (self._has_logged_wait or self._has_logged_refusal):

@@ -1,0 +1,47 @@
+"""The command that ends the declarations of an application."""
+
+from typing import Annotated
+
+import typer
+
+from tidelog.cli.common import read_settings
+from tidelog.cli.console import print_json, print_line
+from tidelog.cli.exits import CommandFailed
+from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
+from tidelog.runtime.connections import open_client
+
+
+async def retire(
+    name: Annotated[str, typer.Argument(help="The name of its `App`, or '' for applications without one.")],
+    actor: ActorOption,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+) -> None:
+    """End the limits and remove the schedules that an application has declared. Stop its workers first."""
+    from tidelog.client.methods.base import send_to_all_partitions
+    from tidelog.handler.schedules import actor_of
+    from tidelog_events.commands import RetireApplication
+    from tidelog_events.replies import RetirementReply
+
+    async with open_client(read_settings()) as client:
+        replies = await send_to_all_partitions(
+            client, RetireApplication, timeout, actor=actor, application=actor_of(name or None)
+        )
+    found = [each for each in replies if isinstance(each, RetirementReply)]
+    queues = sorted(queue for each in found for queue in each.queues)
+    schedules = sorted(schedule for each in found for schedule in each.schedules)
+    if any(each.may_run for each in found):
+        raise CommandFailed(
+            "MayRun",
+            f"The application {name!r} keeps declarations, because an engine has not seen it silent for a"
+            " minute. Stop its workers, wait a minute, and repeat this command.",
+        )
+    if not (queues or schedules):
+        raise CommandFailed("NotFound", f"No application named {name!r} has declared limits or schedules.")
+    if as_json:
+        print_json({"result": "Ok", "queues": queues, "schedules": schedules})
+        return
+    for queue in queues:
+        print_line(f"Ended its limits of the queue {queue}")
+    for schedule in schedules:
+        print_line(f"Removed the schedule {schedule}")
