@@ -72,7 +72,7 @@ def test_strict_jobs_repeat_their_first_run_during_a_fault(call, fault):
 def test_cascades_are_cut_and_continue_after_a_takeover(call):
     actions = [Action(1.0, name, n) for n, name in enumerate(["family", "failing_family"] * 3)]
     occurred = set()
-    for seed in range(7, 100):
+    for seed in range(32, 125):
         fault = Injection(1.0, Fault.UNKNOWN_OUTCOME, None, 30.0, 20)
         plan = Plan(seed, Setup(decision_bytes=1_000, max_bytes=1_000, dirty_bytes=0), [fault, *actions])
         result = call(simulate, plan)

@@ -55,7 +55,7 @@ _CALL: Final = StepKind.CALL
 def turn_of(command: Command | Invalid, state: PartitionState) -> Turn:
     """What a command waits for. It does not depend on anything that changes in the state."""
     if type(command) is Enqueue:
-        if command.parents or _meets_other_jobs(command):
+        if command.parents or command.member_of is not None or _has_key(command):
             return AFTER_MESSAGES
         # Without an id, a repetition would create a second job.
         return Turn.AFTER_COMMANDS if command.job_id is None else FREE
@@ -66,9 +66,8 @@ def turn_of(command: Command | Invalid, state: PartitionState) -> Turn:
 
 def needs_earlier_commands(message: PartitionMessage) -> bool:
     """Whether a message waits for the commands that its receiver had been sent before."""
-    if type(message) is FollowUp or type(message) is StartChild:
-        return message.command is not None and _meets_other_jobs(message.command)
-    return False
+    command = message.command if type(message) is FollowUp or type(message) is StartChild else None
+    return command is not None and (command.member_of is not None or _has_key(command))
 
 
 def _needs_messages(command: Command | Invalid, state: PartitionState) -> bool:
@@ -101,10 +100,6 @@ def _starts_job_in_order(entries: Iterable[JsonBytes], state: PartitionState) ->
         for command in map(parse_entry, entries)
         if command is not None
     )
-
-
-def _meets_other_jobs(command: Enqueue) -> bool:
-    return command.member_of is not None or _has_key(command)
 
 
 def _has_key(command: Enqueue) -> bool:

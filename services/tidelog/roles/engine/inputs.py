@@ -111,10 +111,11 @@ class Inputs:
 
     def add(self, records: list[Record]) -> None:
         """Take what the reader has returned."""
-        for record in records:
-            source = self._commands if record.topic == self._commands.tp.topic else self._links
-            source.records.append(record)
-            source.size += _size(record)
+        for source in (self._commands, self._links):
+            topic = source.tp.topic
+            new = [record for record in records if record.topic == topic]
+            source.records += new
+            source.size += sum(map(_size, new))
 
     def limit_memory(self) -> None:
         """Call this before a read."""
