@@ -364,6 +364,25 @@ def test_signals_and_steps_in_branches_are_found_in_the_source(check, tmp_path) 
     ]
 
 
+def test_the_stored_default_of_a_field_is_checked_like_its_value(check, tmp_path) -> None:
+    class Order(BaseModel):
+        model_config = ConfigDict(extra="forbid")
+        limit: int = 10
+
+    app = App()
+
+    @app.job("charge")
+    def charge(order: Order) -> None: ...
+
+    job = {"source": "waiting", "queue": "default", "wire_name": "charge"}
+    members = [{"limit": None}, {"limit": "integer"}, {"removed": None}]
+    jobs = [job | {"payload": {"order": {"$unset_fields": each}}} for each in members]
+    shapes = {"tidelog_shapes": 1, "saved_at": "", "is_complete": True, "not_checked": [], "jobs": jobs}
+    (tmp_path / "shapes.json").write_bytes(orjson.dumps(shapes))
+    [finding] = check(app, "--against", tmp_path / "shapes.json").findings
+    assert (finding["waiting"], finding["cause"].split()[0]) == (1, "`order.limit`")
+
+
 def test_a_step_whose_type_a_worker_cannot_read_is_a_finding(check, tmp_path) -> None:
     app = App()
 

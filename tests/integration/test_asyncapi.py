@@ -11,12 +11,17 @@ from uuid import uuid4
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 from jsonschema import Draft7Validator, FormatChecker
+from pydantic import ConfigDict, create_model
 from tests.cli.running import Installation
 from tests.events.samples import COMMANDS, REPLIES, TRANSITIONS
 from tests.events.test_parsing import INVALID, VALID
 from tests.integration.foreign import SECONDS, Json
 from tests.providers.asyncapi import find_asyncapi
 from tests.providers.waiting import wait_until
+
+from tidelog import App
+from tidelog.admin.asyncapi import asyncapi
+from tidelog.log.topics import Topics
 
 SHIPPED = Path(__file__).parents[2] / "docs/schemas/asyncapi.json"
 
@@ -248,6 +253,18 @@ def test_what_a_worker_would_refuse_matches_no_message(document: Json) -> None:
     succeeded = TRANSITIONS["succeeded"] | {"wire_name": "ship"}
     assert matches(document, "transitions", succeeded | {"output": OUTPUTS["ship"]}) == ["succeeded.ship"]
     assert matches(document, "transitions", succeeded | {"output": {"order_id": 7}}) == []
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid", "allow"])
+def test_a_payload_with_unset_fields_matches_its_message(extra) -> None:
+    order = create_model("Order", __config__=ConfigDict(extra=extra), amount=int, currency=(str, "EUR"))
+
+    @App().job("charge")
+    def charge(order: order) -> None: ...
+
+    payload = json.loads(charge.job(order(amount=100)).payload)
+    document = asyncapi(Topics("shop"), [charge])
+    assert is_valid(document, document["components"]["schemas"]["payload.charge"], payload)
 
 
 def test_a_model_that_is_not_complete_is_named(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from tidelog_events.fields import Schema
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.schemas import command_schema, reply_schema, transition_schema
 from tidelog_events.transitions import TRANSITION_CLASSES
+from tidelog_events.unset_fields import UNSET_FIELDS
 
 _INTRODUCTION: Final = """\
 The topics of Tidelog, a background-job service, if its log is in Kafka. Tidelog receives commands, and \
@@ -45,6 +46,10 @@ _ENVELOPE: Final[Schema] = {
     },
     "required": ["$encrypted", "key", "data"],
     "additionalProperties": False,
+}
+_UNSET_FIELDS: Final[Schema] = {
+    "description": "The fields that the writer has not set, with their values. A writer need not use it.",
+    "type": "object",
 }
 _WITH_NAMED_SCHEMAS: Final = {"properties", "patternProperties"}
 _WITH_SCHEMAS: Final = {
@@ -79,6 +84,8 @@ def asyncapi(
     events = {cls.TYPE: _event(cls.TYPE, _ref(f"transitions.{cls.__name__}")) for cls in TRANSITION_CLASSES}
     for job in jobs:
         name = _name(job)
+        if job.signature.keeps_extra_fields:
+            schemas[f"payload.{name}"]["properties"][UNSET_FIELDS] = _UNSET_FIELDS
         commands[f"enqueue.{name}"] = _enqueue(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
         fields = {"wire_name": {"const": job.wire_name}, "output": _value(f"output.{name}", is_encrypted)}
         succeeded = {"allOf": [_ref("transitions.Succeeded"), _having(fields)]}
@@ -201,6 +208,10 @@ def _job_schemas(
                 schema["type"] = ["object", "null"]
         schema.pop("title", None)
         schemas[name] = _adapt(schema, namespace)
+    for model in models.values():
+        is_closed = model.get("additionalProperties", True) is not True
+        if is_closed and model.get("properties", {}).keys() - model.get("required", ()):
+            model["properties"][UNSET_FIELDS] = _UNSET_FIELDS
     return schemas | {f"{namespace}.{name}": _adapt(model, namespace) for name, model in models.items()}
 
 

@@ -40,7 +40,7 @@ from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinte
 from tidelog.util.arrays import numpy_advice
 from tidelog.util.declarations import hidden_coroutine
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
-from tidelog.values.typed.hints import UnfitValue, kinds_in, value_type
+from tidelog.values.typed.hints import UnfitValue, kinds_in, nodes_in, value_type
 from tidelog.values.typed.roundtrip import (
     MASK,
     NOT_ENCRYPTED,
@@ -170,13 +170,14 @@ class HandlerSignature:
         return UnsetReader(dump, has_iterators="generator" in kinds_in(self.schema))
 
     @cached_property
-    def _keeps_extra_fields(self) -> bool:
-        return _allows_extra_fields(self.schema)
+    def keeps_extra_fields(self) -> bool:
+        """Whether a model of the arguments allows extra fields."""
+        return any(node.get("extra_fields_behavior") == "allow" for node in nodes_in(self.schema))
 
     @cached_property
     def takes_sets(self) -> bool:
         """Whether the type hints of the arguments have a set."""
-        return _has_set(self.schema)
+        return not kinds_in(self.schema).isdisjoint({"set", "frozenset"})
 
     @cached_property
     def takes_secrets(self) -> bool:
@@ -251,7 +252,7 @@ class HandlerSignature:
         """The payload with the member for unset fields. `dumped` and `payload` are checked, and lack it."""
         values = {field: sent[field] for field in sent if self._checks[field] is Check.ROUND_TRIP}
         unset, omitted = unset_fields(values)
-        if not unset:
+        if not unset and not omitted:
             return payload
         complete = dumped
         if type(payload) is WithSecrets or options.get("exclude_unset"):
@@ -275,7 +276,7 @@ class HandlerSignature:
 
     def _marked(self, arguments: dict[str, Any], plain: JsonBytes) -> JsonBytes:
         """The JSON of arguments with unset fields. It has the secrets of `plain`, and no others."""
-        if self._keeps_extra_fields:
+        if self.keeps_extra_fields:
             # The last release would give the handler the member as an extra field. It refuses this payload.
             arguments = {**arguments, UNSET_FIELDS: {}}
         return type(plain)(json_of(arguments))
@@ -494,19 +495,6 @@ def read_hints(
             f"The type hints of {what} cannot be read: {error}. Import the types at runtime, not only under "
             "TYPE_CHECKING."
         ) from None
-
-
-def _has_set(schema: object) -> bool:
-    if isinstance(schema, dict):
-        return schema.get("type") in ("set", "frozenset") or any(map(_has_set, schema.values()))
-    return isinstance(schema, list | tuple) and any(map(_has_set, schema))
-
-
-def _allows_extra_fields(schema: object) -> bool:
-    if isinstance(schema, dict):
-        is_open = schema.get("extra_fields_behavior") == "allow"
-        return is_open or any(map(_allows_extra_fields, schema.values()))
-    return isinstance(schema, list | tuple) and any(map(_allows_extra_fields, schema))
 
 
 def _model(

@@ -19,10 +19,9 @@ from tidelog.handler.durable.old_data import OldFailures, UnknownBranch, has_old
 from tidelog.handler.durable.versions import NEEDS_CONTEXT, Past, version_conflict
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.topics.source_record import StoredRecord
-from tidelog.values.typed.hints import UnfitValue
-from tidelog_events.jsontext import loads
+from tidelog.values.typed.hints import UnfitValue, nodes_in
 from tidelog_events.steps import CALL_TRIES, CANCEL_MARKS, StepKind, StepValue, is_failure_record
-from tidelog_events.unset_fields import UNSET_FIELDS
+from tidelog_events.unset_fields import UNSET_FIELDS, load_complete
 
 _ERROR_TYPES: Final = frozenset(get_args(ErrorType))
 _CONVERTERS: Final = ("function-before", "function-wrap")
@@ -59,7 +58,7 @@ class Decoder:
         self._is_shape = is_shape
         self._calls, self._has_all_calls = step_calls(definition)
         schemas = [definition.signature.schema, *(c.returns.schema for c in self._calls if c.returns)]
-        nodes = list(_nodes(schemas))
+        nodes = list(nodes_in(schemas))
         self.names = {UNSET_FIELDS, *(name for node in nodes for name in _names(node))}
         if definition.task_signature is not None:
             self.names |= set(definition.task_signature.parameters)
@@ -175,7 +174,7 @@ class Decoder:
         errors = details.errors(include_url=False, include_context=False, include_input=False)
         certain = errors
         if self._is_shape:
-            example = loads(text)
+            example = load_complete(text)
             certain = [each for each in errors if self._is_certain(each, example, is_argument is not None)]
         wrong = (certain or errors)[0]
         path = ".".join(
@@ -214,18 +213,6 @@ class Decoder:
             if name not in given and parameter.default is Parameter.empty and not is_variadic:
                 return Misfit(f"`{name}` is missing", "failed", is_certain)
         return None
-
-
-def _nodes(schema: object) -> Iterator[dict[str, Any]]:
-    """All dictionaries in a core schema of pydantic."""
-    if isinstance(schema, dict):
-        yield schema
-        is_node = isinstance(schema.get("type"), str)  # otherwise its keys are the names of fields
-        skipped = ("default", "metadata", "serialization") if is_node else ()
-        schema = [value for key, value in schema.items() if key not in skipped]
-    if isinstance(schema, list | tuple):
-        for item in schema:
-            yield from _nodes(item)
 
 
 def _names(node: dict[str, Any]) -> Iterator[str]:
