@@ -337,6 +337,17 @@ def test_nothing_shows_the_due_time_of_a_caller_or_complains_about_its_steps(sit
     assert (code, "in the step `first`" in output) == (1, True)
 
 
+def test_a_step_is_shown_with_its_unset_fields_among_the_others(site: Site) -> None:
+    tidelog, job = site.installation, "unserved/signalled"
+    tidelog.enqueue("calls", job, {})
+    tidelog.run("signal-job", job, "moved", "--payload", '{"$unset_fields":{"city":"Bonn"}}')
+    assert '{"city":"Bonn"}' in (table := tidelog.run("steps", job).stdout)
+    with site.browser() as browser:
+        page = browser.get(f"/jobs/{job}").raise_for_status().text
+    tidelog.run("cancel", job)
+    assert ("Bonn" in page, "unset_fields" in table + page) == (True, False)
+
+
 def test_a_rebuild_keeps_calls_and_the_audit_has_only_commands(site: Site) -> None:
     tidelog = site.installation
     tidelog.enqueue("calls", "front/kept", {"children": {"flaky": FAILS}})

@@ -21,6 +21,7 @@ from tidelog.cli.options import (
 from tidelog.runtime.connections import open_client
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import duration
+from tidelog_events.unset_fields import complete_text
 
 if TYPE_CHECKING:
     from tidelog_projections.read.program import JobOperation
@@ -71,7 +72,7 @@ def _outcome(operation: JobOperation) -> str:
     if operation.winner:
         return f"won by {operation.winner}"
     if operation.result:
-        return operation.result.value.decode()
+        return complete_text(operation.result.value).decode()
     if operation.failures and operation.state != "lost":
         return operation.failures[-1].error or operation.error or ""
     return ""

@@ -30,6 +30,7 @@ from tidelog.values.reference import Reference
 from tidelog_events.identity import queue_of
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_events.unset_fields import complete_text
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import queries
 from tidelog_projections.read.access import may_lack_steps, readable_notes
@@ -126,6 +127,7 @@ async def job(page: Page) -> Variables:
         "erased": erased,
         "expiry_hint": expiry_hint(record),
         "json_markup": json_markup,
+        "complete_text": complete_text,
         "transitions": projection.history(job_id),
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
