@@ -11,6 +11,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from pydantic import (
+    AliasChoices,
     BaseModel,
     ConfigDict,
     Field,
@@ -19,6 +20,7 @@ from pydantic import (
     SecretStr,
     ValidationError,
     create_model,
+    field_serializer,
     model_validator,
 )
 
@@ -311,6 +313,71 @@ def test_the_models_of_an_iterator_keep_their_unset_fields():
 def test_a_field_that_has_become_required_gets_its_stored_default():
     payload = job_taking(Address).job(Address()).payload
     assert received(payload, create_model("Address", city=str)).city == "Bonn"
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid", "allow"])
+def test_a_deploy_may_remove_a_field_that_nobody_has_set(extra):
+    old = order_class(extra=extra)
+    new = create_model(
+        "Order",
+        __config__=ConfigDict(extra=extra),
+        amount=int,
+        currency=(str, Field("USD", alias="currencyCode")),
+    )
+    [order] = received(job_taking(list[old]).job([old(amount=100)]).payload, list[new])
+    assert (dict(order), changes(order)) == ({"amount": 100, "currency": "EUR"}, {"amount": 100})
+
+
+def test_a_removed_field_does_not_turn_one_class_of_a_union_into_another():
+    def closed(name, *fields):
+        optional = dict.fromkeys(fields, (str | None, None))
+        return create_model(name, __config__=ConfigDict(extra="forbid"), **optional)
+
+    payload = b'{"value":{"$unset_fields":{"reason":null,"note":null}}}'
+    with pytest.raises(signature.PayloadUndecodable):
+        received(payload, closed("Approve", "comment") | closed("Reject", "reason"))
+
+
+class RenamedByAlias(BaseModel):
+    road: str | None = Field(None, validation_alias=AliasChoices("road", "street"))
+    town: str = Field("Ulm", validation_alias=AliasChoices("town", "city"))
+
+
+class RenamedByValidator(BaseModel):
+    road: str | None = None
+    town: str = "Ulm"
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, fields):
+        return {{"street": "road", "city": "town"}.get(key, key): value for key, value in fields.items()}
+
+
+@pytest.mark.parametrize("renamed", [RenamedByAlias, RenamedByValidator])
+def test_a_renamed_field_keeps_its_value_and_stays_unset(renamed):
+    address = received(job_taking(Address).job(Address()).payload, renamed)
+    assert (dict(address), changes(address)) == ({"road": None, "town": "Bonn"}, {})
+
+
+@pytest.mark.parametrize("alias", ["serialization_alias", "validation_alias"])
+def test_a_field_keeps_its_default_if_it_is_read_by_another_name_than_it_is_written(alias):
+    old, new = (create_model("Order", currency=(str, Field(each, **{alias: "code"}))) for each in "€$")
+    order = received(job_taking(old).job(old()).payload, new)
+    assert (order.currency, changes(order)) == ("€", {})
+
+
+def test_a_secret_default_is_not_stored_even_if_a_serializer_reveals_it():
+    class Request(BaseModel):
+        token: SecretStr = SecretStr("sk-1234")
+        region: str = "eu"
+
+        @field_serializer("token")
+        def reveal(self, token):
+            return token.get_secret_value()
+
+    job = job_taking(Request).job
+    assert json.loads(job(Request()).payload) == {"value": {UNSET_FIELDS: {"region": "eu"}}}
+    assert json.loads(job(Request(region="us")).payload) == {"value": {"region": "us"}}
 
 
 def test_a_field_that_somebody_has_added_to_the_json_is_set():

@@ -18,8 +18,8 @@ NOT_ENCRYPTED: Final = (
     "is a secret, and the log is not encrypted. Pass its name or id, and look it up where it is needed"
 )
 _MAX_MESSAGE_CHARS: Final = 500
-_SECRETS: Final = (Secret, SecretStr, SecretBytes)
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+SECRETS: Final = (Secret, SecretStr, SecretBytes)
+SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _ZONE: Final = "would lose its time zone. Use a fixed offset, and a separate field for the name of the zone"
 _NOT_FINITE: Final = "is NaN or infinite, which JSON lacks. Use None or a string"
 _CHANGED: Final = (
@@ -49,9 +49,9 @@ _SECRET: Final = Loss("", NOT_ENCRYPTED, is_secret=True)
 
 def difference(sent: Any, received: Any) -> Loss | None:
     """The first place where what a handler receives is not what was sent."""
-    if type(sent) in _SCALARS and type(received) is type(sent) and sent == received:
+    if type(sent) in SCALARS and type(received) is type(sent) and sent == received:
         return None
-    if isinstance(sent, _SECRETS):
+    if isinstance(sent, SECRETS):
         return None if _equal(sent, received) else _SECRET
     if isinstance(sent, Iterator):
         return Loss("", "is an iterator, which can be read only once. Declare it as a list")
@@ -141,9 +141,9 @@ def _other_type(sent: object, received: object) -> Loss:
 
 def omission(value: Any, dumped: Any) -> Loss | None:
     """The first place where the JSON of an output lacks something. Its readers get JSON, not the types."""
-    if type(value) is not float and type(value) in _SCALARS:
+    if type(value) is not float and type(value) in SCALARS:
         return None
-    if isinstance(value, _SECRETS):
+    if isinstance(value, SECRETS):
         return _SECRET if value.get_secret_value() and dumped == str(value) else None
     if isinstance(value, float):
         return Loss("", _NOT_FINITE) if dumped is None else None

@@ -7,23 +7,22 @@ to a default list, and the `Literal` that tells the classes of a union apart. Th
 
 import dataclasses
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from contextlib import suppress
+from functools import reduce
+from operator import getitem
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, get_args
 
-from pydantic import BaseModel, RootModel
+from pydantic import BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from tidelog.values.typed.roundtrip import MASK, difference
+from tidelog.values.typed.roundtrip import MASK, SCALARS, SECRETS, difference
 from tidelog_events.jsontext import Json, JsonBytes, NotStorable, dumps, from_python, loads
 from tidelog_events.unset_fields import UNSET_FIELDS, JsonPath, load_complete, take_unset_fields
 
 T = TypeVar("T")
 
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple)
 _LITERAL: Final[object] = type(Literal[0])
-_ABSENT: Final = object()
 
 ALL_FIELDS: Final[Mapping[str, Any]] = {"round_trip": True, "fallback": lambda _: MASK}
 """The options of a dump that has the unset fields too. It masks a sentinel as it masks a secret."""
@@ -33,7 +32,7 @@ Exclude: TypeAlias = dict[Any, Any]
 
 
 def unset_fields(value: object, *, omits_only_empty: bool = False) -> tuple[Exclude, Exclude]:
-    """The unset fields of the models in a value, and those of them that stand only in the member.
+    """The unset fields of the models in a value, and the fields that are omitted from their places.
 
     The last release takes a field in its own place for set, and gives any other its default. So a field is
     omitted from its place if it equals its default. With `omits_only_empty`, it must also be None or empty.
@@ -52,13 +51,14 @@ def unset_fields(value: object, *, omits_only_empty: bool = False) -> tuple[Excl
     for key, item in items:
         if key in declared and key not in given and not _is_tag(field := declared[key]):
             if _is_default(field, item):
-                unset[key] = True
+                if not isinstance(item, SECRETS):  # a serializer would reveal it
+                    unset[key] = True
                 if not omits_only_empty or item is None or _is_empty(item):
                     omitted[key] = True
                     continue
             elif field.default_factory is None and type(item).__hash__ is not None:
                 unset[key] = True  # nobody has changed it in place, so it is the default of an earlier deploy
-        if type(item) not in _SCALARS:
+        if type(item) not in SCALARS:
             unset_within, omitted_within = unset_fields(item, omits_only_empty=omits_only_empty)
             if unset_within:
                 unset.setdefault(key, unset_within)
@@ -116,7 +116,7 @@ def with_unset_fields(stored: Any, given: Any, complete: Any) -> Any:
     for key, item in complete.items():
         if key not in given and _can_store(item):
             unset[key] = item
-        if key in stored and type(item) not in _SCALARS:
+        if key in stored and type(item) not in SCALARS:
             marked[key] = with_unset_fields(stored[key], given.get(key, stored[key]), item)
     if unset:
         marked[UNSET_FIELDS] = unset
@@ -170,27 +170,24 @@ class UnsetReader(Generic[T]):
         stored = loads(text)
         omitted = _omit_unset_fields(stored)
         added: list[_UnsetField] = []
-        while True:
-            text = dumps(stored)
-            if not omitted:
-                value = validate(text)
-                break
-            changed = omitted
-            with suppress(Exception):  # a field may have lost its default, or a validator may need it
-                value = validate(text)
-                dumped = self.dump(value)
-                changed = [each for each in omitted if _value_in(dumped, each) != each.value]
+        original: T | None = None
+        while omitted:
+            try:
+                value = _without_removed_fields(stored, added, validate)
+                original = original if added else value
+                # With added fields, a union may choose another class. So the equal ones are compared again.
+                omitted, changed = _compare(omitted, self.dump(value))
+                if not changed and not self.has_iterators:
+                    return _marked_as_unset(value, added, original)
+            except Exception:  # noqa: BLE001  a field may have lost its default, or a validator may need it
+                omitted, changed = [], omitted
             if not changed:
-                value = validate(text) if self.has_iterators else value
                 break
-            # With these fields, a union may choose another class. So the others are compared again.
             for each in changed:
-                each.parent[each.name] = each.value
-            added += changed
-            omitted = [each for each in omitted if each.name not in each.parent]
-        for each in added:
-            _mark_as_unset(value, each)
-        return value
+                name = _input_name(_model_at(original, each.path), each.name)
+                each.parent[name] = each.value
+                added.append(each._replace(name=name))
+        return _marked_as_unset(_without_removed_fields(stored, added, validate), added, original)
 
 
 def _omit_unset_fields(stored: Json) -> list[_UnsetField]:
@@ -206,22 +203,52 @@ def _omit_unset_fields(stored: Json) -> list[_UnsetField]:
     return omitted
 
 
-def _value_in(dumped: Any, field: _UnsetField) -> object:
+def _without_removed_fields(stored: Json, added: list[_UnsetField], validate: Callable[[bytes], T]) -> T:
+    """Validate the JSON. A model that forbids extra fields does not get the added ones that it lacks."""
     try:
-        for key in field.path:
-            dumped = dumped[key]
-        return dumped[field.name]
-    except LookupError, TypeError:
-        return _ABSENT
+        return validate(dumps(stored))
+    except ValidationError as error:
+        unknown = {each["loc"][-1] for each in error.errors() if each["type"] == "extra_forbidden"}
+        removed = [each for each in added if each.name in unknown and each.name in each.parent]
+        if len(removed) != error.error_count():  # other classes of a union may have refused the fields
+            raise
+    for each in removed:
+        del each.parent[each.name]
+    return validate(dumps(stored))
 
 
-def _mark_as_unset(value: Any, field: _UnsetField) -> None:
-    """A plain `dict` or a dataclass has no unset fields, so it stays as it is."""
-    for key in field.path:
-        value = _part_of(value, key)
-    value = _without_root(value)
-    if isinstance(value, BaseModel):
-        value.__pydantic_fields_set__.discard(_attribute_for(value, field.name))
+def _compare(fields: list[_UnsetField], dumped: Any) -> tuple[list[_UnsetField], list[_UnsetField]]:
+    """The fields that have their stored value in a dump, and the others."""
+    equal: list[_UnsetField] = []
+    changed: list[_UnsetField] = []
+    for field in fields:
+        try:
+            is_equal = reduce(getitem, field.path, dumped)[field.name] == field.value
+        except LookupError, TypeError:
+            is_equal = False
+        (equal if is_equal else changed).append(field)
+    return equal, changed
+
+
+def _marked_as_unset(value: T, added: list[_UnsetField], original: object) -> T:
+    """`original` was read without the added fields. So it shows what is set, even if a field was renamed."""
+    for field in added:
+        if (model := _model_at(value, field.path)) is None:
+            continue
+        before, given = _model_at(original, field.path), model.__pydantic_fields_set__
+        if before is None or type(before) is not type(model):
+            given.discard(_attribute_for(model, field.name))
+        else:
+            given.intersection_update(before.__pydantic_fields_set__)
+        if model.__pydantic_extra__ and field.name not in given:
+            model.__pydantic_extra__.pop(field.name, None)  # the field was removed
+    return value
+
+
+def _model_at(value: Any, path: JsonPath) -> BaseModel | None:
+    """The model that an object of the JSON has become. A `dict` or a dataclass has no unset fields."""
+    value = _without_root(reduce(_part_of, path, value))
+    return value if isinstance(value, BaseModel) else None
 
 
 def _part_of(value: Any, key: str | int) -> object:
@@ -244,8 +271,23 @@ def _without_root(value: Any) -> Any:
 
 
 def _attribute_for(value: object, key: str) -> str:
-    """The name of the field that a model or a dataclass writes under this key."""
+    """The name of the field that a model or a dataclass writes or reads under this key."""
     fields: Mapping[str, FieldInfo] = getattr(value, "__pydantic_fields__", {})
-    return next(
-        (name for name, field in fields.items() if key in (field.serialization_alias, field.alias)), key
-    )
+    for name, field in fields.items():
+        if key == field.serialization_alias or key in _input_aliases(field):
+            return name
+    return key
+
+
+def _input_name(model: BaseModel | None, key: str) -> str:
+    """The key under which a model reads a field, which may differ from the key that it writes."""
+    name = _attribute_for(model, key)
+    if model is None or name not in model.__pydantic_fields__:
+        return key
+    aliases = _input_aliases(model.__pydantic_fields__[name])
+    return aliases[0] if aliases and model.model_config.get("validate_by_alias", True) else name
+
+
+def _input_aliases(field: FieldInfo) -> list[str]:
+    choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+    return [each for each in choices if isinstance(each, str)]
