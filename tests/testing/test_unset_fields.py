@@ -27,6 +27,7 @@ from pydantic import (
 from tidelog import App, InvalidArguments, ObserverContext, Retry, StrictContext, ValueUnreadable, returning
 from tidelog.encryption import Encryption, Keys
 from tidelog.handler import signature
+from tidelog.handler.durable import step_records
 from tidelog.testing import Harness
 from tidelog_events.transitions import Enqueued, StepRecorded
 from tidelog_events.unset_fields import UNSET_FIELDS
@@ -511,3 +512,23 @@ async def test_signals_and_outputs_refuse_an_ambiguous_union(hint, value, is_amb
         else:
             assert h.job(job_id).output_value is True
             assert await h.call(produce.job()) == value
+
+
+async def test_a_job_that_has_acted_on_an_ambiguous_signal_continues(monkeypatch):
+    app = App()
+
+    @app.job("review")
+    async def review(ctx: StrictContext) -> str:
+        answer = await ctx.wait_for("answer", Answer, timeout=60)
+        await ctx.step("notify", lambda: None)
+        await ctx.sleep("rest", 60)
+        return answer.decision.by
+
+    async with Harness(app) as h:
+        job_id = await h.enqueue(review.job())
+        await h.signal_job(job_id, "answer", {"decision": {"by": "ann"}})
+        with monkeypatch.context() as patch:  # the last release did not look into a model
+            patch.setattr(step_records, "is_ambiguous", lambda *_: False)
+            await h.run_due()
+        await h.advance(60)
+        h.assert_state(job_id, "Succeeded")

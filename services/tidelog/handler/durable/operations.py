@@ -130,7 +130,9 @@ class WaitOperation(StrictOperation):
         await self.attempt.record(self.name, value, kind)
 
     def result(self) -> Any:
-        return self.records.value_of(self.name, self._kind, self._type)
+        # If recorded steps lie ahead, an earlier attempt has accepted the signal and acted on it.
+        is_unchecked = self._kind is StepKind.SIGNAL and not self.attempt.past.unmet
+        return self.records.value_of(self.name, self._kind, self._type, is_unchecked=is_unchecked)
 
     def abandon(self) -> None:
         """Free the name of a signal, so that a loop can race it against one reminder after another."""
