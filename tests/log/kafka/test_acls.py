@@ -103,6 +103,7 @@ resume idle
 limit idle 3
 rate idle 3/s
 fair idle on
+retire nobody
 keys --all-queues --key idle --pause
 keys idle
 what-if --queue mail --limit 1
