@@ -387,5 +387,64 @@ def test_a_witness_counts_until_it_fails_however_seldom_jobs_come():
     assert lost <= 18  # of 299, although it always asks first
 
 
+def test_after_an_outage_a_worker_returns_although_only_retries_are_waiting():
+    site = Site()
+    site.enqueue("send", 100)
+    for worker in ["first", "second"] * 5:
+        site.break_worker(worker)
+    site.now = 30
+    site.end("first", playing.success, site.claim("first"))
+    assert site.claim("second", 10) == []
+    site.now = 31
+    site.end("second", playing.success, site.claim("second", 10))
+    assert len(site.claim("second", 10)) == 10
+
+
+def test_beside_a_full_witness_the_trials_do_not_use_up_the_attempts_of_one_job():
+    site = Site()
+    site.enqueue("send", 11)
+    [running] = site.claim("full")
+    site.break_worker("broken")
+    assert site.claim("broken", 10) == []
+    for site.now in range(30, 400, 50):
+        site.do(playing.heartbeat("full", playing.lease(running)))
+        site.break_worker("broken")
+    assert max(site.attempts.values()) == 2
+
+
+def test_the_failures_of_a_type_that_is_still_down_do_not_put_off_the_trial_of_another():
+    site = Site()
+    once = {"retry": {"max_attempts": 1}}
+    for job_type in "mail", "charge":
+        site.enqueue(job_type, 20, **once)
+        site.break_worker("first")
+        site.break_worker("second")
+    site.enqueue("report")
+    site.end("second", playing.success, site.claim("second"))
+    mails = site.enqueue("mail", 20, **once)
+    site.end("first", playing.success, site.claim("first"))
+    assert site.claim("second", 10) == []
+    site.now = 0.5
+    site.enqueue("charge", 10, **once)
+    site.break_worker("second")
+    site.now = 1
+    assert site.claim("second", 10) == [mails[1]]
+
+
+def test_a_worker_whose_rest_is_over_is_not_named_while_it_waits_for_a_trial():
+    """A claim may get all jobs of a small bad import, and the next job of that type may come in a week."""
+    site = Site()
+    site.enqueue("import", 10, retry={"max_attempts": 1})
+    site.break_worker("unlucky")
+    site.enqueue("send")
+    site.end("other", playing.success, site.claim("other"))
+    [state] = site.script._replay._installation._partitions  # noqa: SLF001
+    named = []
+    for site.now in 0, 1:
+        site.claim("unlucky")
+        named.append(list(state.rests))
+    assert named == [[("q", "unlucky", "import")], []]
+
+
 def test_a_rest_holds_jobs_back_so_that_the_queue_does_not_look_empty(backlog):
     assert backlog.do(playing.claim("q", "broken")).reply["held_back"]

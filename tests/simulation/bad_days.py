@@ -126,7 +126,9 @@ class BadImport(NamedTuple):
     async def send(self, day):
         others = [3_600] * 10 + [-1] * self.bad
         before = [NewJob("healthy", {"seconds": seconds}, queue=day.queues[0]) for seconds in others]
+        await day.client.pause_queue(day.queues[0])  # otherwise the idle workers would share the long jobs
         await day.send(self.healthy, 1.0, before=before)
+        await day.client.resume_queue(day.queues[0])
 
 
 class Scene(NamedTuple):

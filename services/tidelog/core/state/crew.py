@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 from tidelog.core.state.entities import Job
 from tidelog.core.state.kinds import Choice, Stage, TrialJob, Withheld
-from tidelog_events.identity import QueueName, WorkerId
+from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros, later
 
 ALL_TYPES: Final = ""
@@ -59,11 +59,16 @@ class _Streak:
 
 @dataclass(slots=True)
 class _Rest:
-    """The rests of a worker, from the beginning of the first one to the end of the present one."""
+    """The rests of a worker, from the beginning of the first one to the end of the present one.
+
+    Attributes:
+        trials: the trials that it has not finished. Only their failures make the rests longer.
+    """
 
     since: Instant
     until: Instant
     length: Micros = _FIRST_REST
+    trials: set[JobId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -224,13 +229,15 @@ class Crew:
             streak.endangers = min(streak.endangers, _endangered(job, is_of_step=is_of_step))
         if member.long_streaks():
             self._failing.add(worker_id)
-        if member.rest is not None and member.was_resting_at(job.leased_at):
+        if member.rest is not None and job.job_id in member.rest.trials:
+            member.rest.trials.remove(job.job_id)
             member.rest.length = min(Micros(2 * member.rest.length), _LONGEST_REST)
             member.rest.until = later(now, member.rest.length)
 
-    def note_trial(self, worker_id: WorkerId, now: Instant) -> None:
+    def note_trial(self, worker_id: WorkerId, job_id: JobId, now: Instant) -> None:
         """A worker has got its trial, so it rests again."""
         if (rest := self._members[worker_id].rest) is not None:
+            rest.trials.add(job_id)
             rest.until = later(now, rest.length)
 
     # What each one may get
@@ -244,12 +251,13 @@ class Crew:
             return choice
         withheld: set[Withheld] = set()
         room_ends: list[Instant] = []
+        awaits_trial = member.rest is not None and member.rest.until <= now
         for scope, streak in member.long_streaks().items():
             witnesses = self._witnesses(member, streak)
-            if not witnesses:
+            if witnesses and not awaits_trial:
+                self._rests[self._queue, worker_id, scope] = now
+            else:  # the next job of a rare type may come in a week
                 self._rests.pop((self._queue, worker_id, scope), None)
-                continue
-            self._rests[self._queue, worker_id, scope] = now
             for witness in witnesses:
                 job_types = witness.job_types if scope == ALL_TYPES else frozenset([scope])
                 if witness.succeeded_at is not None and (end := later(witness.succeeded_at, _ROOM)) > now:
@@ -263,7 +271,7 @@ class Crew:
         if member.rest is None:
             member.rest = _Rest(now, later(now, _FIRST_REST))
         choice = choice._replace(withheld=frozenset(withheld))
-        if now < member.rest.until:
+        if not awaits_trial:
             return choice._replace(until=min([member.rest.until, *room_ends]))
         return choice._replace(
             trial=TrialJob.FIRST if room_ends else TrialJob.LAST, until=min(room_ends, default=None)

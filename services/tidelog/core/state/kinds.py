@@ -48,9 +48,9 @@ class TrialJob(Enum):
     """Which of its withheld jobs a worker gets between two rests."""
 
     FIRST = auto()
-    """The first in claim order that has not failed before. Another worker has room for the others."""
+    """The first in claim order. Another worker has room for the others."""
     LAST = auto()
-    """The last in claim order."""
+    """The last new one in claim order. If none is new, the first."""
 
 
 class Choice(NamedTuple):
@@ -72,14 +72,11 @@ class Choice(NamedTuple):
 
     def allows(self, kind: Kind) -> bool:
         """Whether the worker may get jobs of a kind."""
-        if self.withheld and self.withholds(kind) and not self._may_try(kind):
+        if self.withheld and self.trial is None and self.withholds(kind):
             return False
         if self.own is None or kind[0] in self.own:
             return True
         return self.taken is not None and kind[0] not in self.taken
-
-    def _may_try(self, kind: Kind) -> bool:
-        return self.trial is TrialJob.LAST or (self.trial is TrialJob.FIRST and kind[1] is not _FAILED)
 
     def withholds(self, kind: Kind) -> bool:
         """Whether the worker gets jobs of a kind only as a trial."""
