@@ -163,6 +163,18 @@ def partition_of(name: str, partitions: int) -> Partition:
     return Partition(partition_of_key(name.encode(), partitions))
 
 
+def actor_of(name: str | None) -> str:
+    """The `actor` with which the workers of an application declare its limits and schedules."""
+    return "app" if name is None else f"app {name}"
+
+
+def application_in(actor: str | None) -> str | None:
+    """The inverse of `actor_of`. Any other actor, such as a host, is an application without a name."""
+    if actor is None or not actor.startswith("app "):
+        return None
+    return actor.removeprefix("app ")
+
+
 def queue_in(partition: int, partitions: int) -> QueueName:
     """A name with which a command reaches a partition. It need not be that of an existing queue."""
     names = (QueueName(f"schedules-{number}") for number in count())

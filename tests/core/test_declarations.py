@@ -216,6 +216,19 @@ def test_during_a_deploy_an_old_worker_is_not_asked_to_undo_the_new_definition(s
     assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
 
 
+def test_after_an_aborted_renaming_the_old_application_takes_its_schedule_back_with_the_pause(site):
+    site.do({"type": "pause_schedule", "schedule_id": "q/nightly"})
+    site.start("renamed", "nightly", application="app store")
+    assert site.declare("old", "nightly", "hourly").missing == ()
+    site.declare("renamed", "nightly", application="app store", leaves=True)
+    assert site.declare("old", "nightly", "hourly").missing == ("q/nightly",)
+    site.put("nightly")
+    assert site.declare("old", "nightly", "hourly").missing == ()
+    fire_timers(site.partition.state, Instant(site.partition.state.now + 60 * SECOND))
+    assert site.do({"type": "retire_application", "queue": "q", "application": "app store"}).schedules == ()
+    assert site.partition.state.schedules["q/nightly"].paused
+
+
 def test_no_worker_is_asked_to_undo_the_definition_of_an_operator(site):
     site.put("hourly", actor="ann", cron="0 4 * * *")
     assert site.declare("old", "nightly", "hourly").missing == ()

@@ -168,3 +168,24 @@ def test_an_application_is_not_retired_within_a_minute_of_its_declaration_or_of_
     assert site.retire(1_000, "app shop").may_run
     assert site.changes == [(0, 1)]
     assert site.retire(1_060, "app shop").queues == ("q",)
+
+
+def test_a_running_application_can_be_retired_from_a_queue_that_it_no_longer_serves():
+    site = Site()
+    site.do(0, "declare_limits", actor="app shop", queues={"q": {"limit": 1}, "orders": {"limit": 2}})
+    for second in range(10, 100, 10):
+        site.do(second, "declare_limits", actor="app shop", queues={"orders": {"limit": 2}})
+        site.declare(second, "app mailer", limit=7)
+    reply = site.retire(100, "app shop")
+    assert (reply.queues, reply.may_run) == (("q",), True)
+    assert site.changes == [(0, 2), (0, 1), (100, 7)]
+
+
+def test_workers_whose_actors_name_no_application_count_as_one():
+    """A worker in another language may send its host as the actor, or nothing."""
+    site = Site()
+    site.declare(0, "pod-1", limit=1)
+    for second in range(10, 100, 10):
+        site.declare(second, None, limit=3)
+    assert site.retire(200, "app").queues == ("q",)
+    assert site.changes == [(0, 1), (60, 3), (200, None)]

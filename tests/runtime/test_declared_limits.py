@@ -12,7 +12,9 @@ from tidelog import App
 from tidelog.core.state import silences
 from tidelog.log.address import open_log
 from tidelog.roles.worker import queue_limits
+from tidelog_events.commands import DeclareLimits
 from tidelog_events.instants import SECOND
+from tidelog_events.limits import Limits
 from tidelog_projections.projection import Projection
 
 
@@ -86,7 +88,7 @@ async def test_limits_hold_from_the_first_job_and_restarts_change_nothing(site, 
 
 async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_none(site, monkeypatch):
     monkeypatch.setattr(queue_limits, "_INTERVAL", 0.1)
-    monkeypatch.setattr(silences, "_LONGEST_SILENCE", 2 * SECOND)
+    monkeypatch.setattr(silences, "LONGEST_SILENCE", 2 * SECOND)
 
     async def has_limit(expected):
         return (await mail_row(site)).get("concurrency_limit") == expected
@@ -97,6 +99,14 @@ async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_non
             await until(lambda: has_limit(3), BOUND)
         await until(lambda: has_limit(None), BOUND)
         assert (await mail_row(site))["declared_limits"] is None
+
+
+async def test_a_worker_logs_the_command_that_ends_the_limits_of_another_application(site, caplog):
+    caplog.set_level("INFO", "tidelog.worker")
+    async with site.engine():
+        await site.client.execute(DeclareLimits(actor="app old shop", queues={"mail": Limits(limit=1)}))
+        async with worker(site, limit=3):
+            await until(lambda: "`tidelog retire 'old shop'`" in caplog.text, BOUND)
 
 
 async def test_a_declared_retention_outlasts_its_workers_and_a_takeover(site):

@@ -19,8 +19,8 @@ async def retire(
 ) -> None:
     """End the limits and remove the schedules that an application has declared. Stop its workers first."""
     from tidelog.client.methods.base import send_to_all_partitions
-    from tidelog.handler.schedules import actor_of
     from tidelog_events.commands import RetireApplication
+    from tidelog_events.identity import actor_of
     from tidelog_events.replies import RetirementReply
 
     async with open_client(read_settings()) as client:
@@ -30,18 +30,18 @@ async def retire(
     found = [each for each in replies if isinstance(each, RetirementReply)]
     queues = sorted(queue for each in found for queue in each.queues)
     schedules = sorted(schedule for each in found for schedule in each.schedules)
+    changes = [f"Ended its limits of the queue {each}." for each in queues]
+    changes += [f"Removed the schedule {each}." for each in schedules]
     if any(each.may_run for each in found):
-        raise CommandFailed(
-            "MayRun",
-            f"The application {name!r} keeps declarations, because an engine has not seen it silent for a"
-            " minute. Stop its workers, wait a minute, and repeat this command.",
+        kept = (
+            f"The application {name!r} keeps the declarations that an engine has not seen silent for a"
+            " minute. To end them, stop its workers, wait a minute, and repeat this command."
         )
-    if not (queues or schedules):
+        raise CommandFailed("MayRun", " ".join([*changes, kept]))
+    if not changes:
         raise CommandFailed("NotFound", f"No application named {name!r} has declared limits or schedules.")
     if as_json:
         print_json({"result": "Ok", "queues": queues, "schedules": schedules})
         return
-    for queue in queues:
-        print_line(f"Ended its limits of the queue {queue}")
-    for schedule in schedules:
-        print_line(f"Removed the schedule {schedule}")
+    for change in changes:
+        print_line(change)

@@ -14,11 +14,10 @@ from typing import Final
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT, CommandRefused
-from tidelog.handler.schedules import actor_of
 from tidelog.util.clock import Backoff, unless_stopped
 from tidelog.util.threads import CallQueue
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import ScheduleId
+from tidelog_events.identity import ScheduleId, actor_of
 
 _logger: Final = logging.getLogger("tidelog.scheduling.declared")
 

@@ -15,11 +15,6 @@ from tidelog_events.jsontext import Json
 _MAX_APP_NAME_CHARS: Final = 100
 
 
-def actor_of(name: str | None) -> str:
-    """The `actor` of an application's schedules."""
-    return "app" if name is None else f"app {name}"
-
-
 def check_app_name(name: object) -> str:
     """Return the name of an application. Raises `DefinitionError` if it is not valid."""
     if not isinstance(name, str):

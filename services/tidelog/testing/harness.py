@@ -21,7 +21,6 @@ from tidelog.client.client import Client
 from tidelog.client.sending.encoding import encrypted_schedule, stored_jobs
 from tidelog.client.sync import ForJedi
 from tidelog.core.state.retention import Retention
-from tidelog.handler.schedules import actor_of
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
@@ -39,7 +38,7 @@ from tidelog.values.data_keys import MemoryDataKeys
 from tidelog.values.large import LargeValues
 from tidelog.values.stores import MemoryValues
 from tidelog_events.codec import encode_command
-from tidelog_events.identity import queue_name
+from tidelog_events.identity import actor_of, queue_name
 from tidelog_events.instants import from_datetime, from_seconds, later, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView

@@ -2,11 +2,11 @@
 
 from tidelog.app import App
 from tidelog.handler.queue_limits import check_queue_names
-from tidelog.handler.schedules import actor_of
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.engine import VirtualEngine
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import DeclareLimits
+from tidelog_events.identity import actor_of
 
 
 def declare_limits(engine: VirtualEngine, app: App, worker: WorkerSettings | None) -> None:

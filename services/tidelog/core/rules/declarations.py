@@ -36,7 +36,7 @@ def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
         decision.reply(command, Result.OK, DeclarationReply)
         return
     if declarers.schedules:  # elsewhere, workers never say that they leave, so their entries would pile up
-        state.declared_at[application] = decision.now
+        state.declared_at[application, None] = decision.now
         for silent in declarers.hear(worker_id):
             _forget(state, application, silent)
     others = [
@@ -63,8 +63,10 @@ def _must_put(state: PartitionState, worker_id: WorkerId, schedule_id: ScheduleI
     schedule = state.schedules.get(schedule_id)
     if schedule is None:
         return schedule_id in state.schedule_index.undeclared
-    if schedule_id in state.schedule_index.confirmed or not schedule.declared_by:
+    if schedule_id in state.schedule_index.confirmed or schedule.declared_by is None:
         return False
+    if not schedule.declared_by:  # the workers of another application have put it, and are gone
+        return True
     return schedule.declared_by[-1] == worker_id
 
 

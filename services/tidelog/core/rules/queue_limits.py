@@ -25,7 +25,7 @@ from tidelog_events.commands import (
     SetKeyRateLimit,
     SetRateLimit,
 )
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import QueueName, actor_of, application_in
 from tidelog_events.limits import UNLIMITED, LimitName, Limits, LimitValue, Rate, overridden, strictest
 from tidelog_events.replies import LimitsReply, Result
 from tidelog_events.transitions import (
@@ -40,11 +40,11 @@ from tidelog_events.transitions import (
 
 def declare_limits(decision: Decision, command: DeclareLimits) -> None:
     """Note what a worker declares for the queues that it serves, and end the declarations that are silent."""
-    application = command.actor or ""
+    application = actor_of(application_in(command.actor))
     limited = 0
     stricter: set[str] = set()
     for queue, limits in sorted(command.queues.items()):
-        declarations = _hear(decision, command, queue, limits)
+        declarations = _hear(decision, command, application, queue, limits)
         if declarations:
             limited += 1
         for owner, other in declarations:
@@ -54,15 +54,14 @@ def declare_limits(decision: Decision, command: DeclareLimits) -> None:
 
 
 def _hear(
-    decision: Decision, command: DeclareLimits, queue: QueueName, limits: Limits
+    decision: Decision, command: DeclareLimits, application: str, queue: QueueName, limits: Limits
 ) -> tuple[LimitsDeclaration, ...]:
     """Count the declaration of one queue. Returns all that the queue has afterwards."""
     state = decision.state
     before = state.settings[queue].declarations if queue in state.settings else ()
     if not before and limits == UNLIMITED:
         return ()
-    application = command.actor or ""
-    state.declared_at[application] = decision.now
+    state.declared_at[application, queue] = decision.now
     # An engine that is behind may take minutes between two rounds of a worker, so its own clock will not do.
     at = decision.now if command.sent_at is None else min(command.sent_at, decision.now)
     if queue not in state.silences:

@@ -141,8 +141,8 @@ class PartitionState:
         self.pause_timers: Timers[QueueName] = Timers()
         self.silences: dict[QueueName, Silences] = {}
         """Those of the queues with declared limits. A queue gets them at its next declaration."""
-        self.declared_at: dict[str, Instant] = {}
-        """When a worker of each application has last declared something that this partition has."""
+        self.declared_at: dict[tuple[str, QueueName | None], Instant] = {}
+        """When each application has last declared the limits of a queue. Under None, its schedules."""
         self.served_since: Instant | None = None
         """The time of the first decision after the takeover."""
         self.has_backlog = False

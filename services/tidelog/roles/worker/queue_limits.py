@@ -7,6 +7,7 @@ under an engine of 0.11.0, which refuses the command.
 
 import asyncio
 import logging
+import shlex
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,7 +20,15 @@ from tidelog.util.clock import pause, wall_clock
 from tidelog.util.formatting import first_few
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import DeclareLimits
-from tidelog_events.identity import ClientId, CommandId, Partition, QueueName, WorkerId, partition_of
+from tidelog_events.identity import (
+    ClientId,
+    CommandId,
+    Partition,
+    QueueName,
+    WorkerId,
+    application_in,
+    partition_of,
+)
 from tidelog_events.limits import UNLIMITED, Limits
 from tidelog_events.replies import AnyReply, Hello, InvalidReply, LimitsReply
 
@@ -155,9 +164,9 @@ class LimitDeclarations:
             if application not in self._logged_stricter:
                 self._logged_stricter.add(application)
                 _logger.info(
-                    "Another application, %r, declares stricter limits for a queue of this worker. If it no"
-                    " longer runs, end them with `tidelog retire`.",
-                    application,
+                    "Another application has declared stricter limits for a queue of this worker. If it no"
+                    " longer serves that queue, end them with `tidelog retire %s`.",
+                    shlex.quote(application_in(application) or ""),
                 )
 
     def _log_wait(self) -> None:
