@@ -30,7 +30,7 @@ from tidelog_events.commands import (
     TriggerSchedule,
     WatchJob,
 )
-from tidelog_events.identity import is_generated, is_uuid7, partition_of
+from tidelog_events.identity import JobId, is_generated, is_uuid7, partition_of
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.parsing import Invalid
 from tidelog_events.steps import StepKind
@@ -52,8 +52,30 @@ AFTER_MESSAGES: Final = Turn.AFTER_MESSAGES
 _CALL: Final = StepKind.CALL
 
 
+class Turns:
+    """What the commands of one record wait for. Ask for each of them, from the first to the last.
+
+    A worker sends the steps of concurrent branches in one record, and relies on their order. So no step
+    overtakes a waiting call of its job there.
+    """
+
+    def __init__(self, state: PartitionState) -> None:
+        self._state = state
+        self._callers: set[JobId] = set()
+
+    def of_next(self, command: Command | Invalid) -> Turn:
+        """What the next command waits for."""
+        turn = turn_of(command, self._state)
+        if type(command) is RecordStep:
+            if turn is not FREE:
+                self._callers.add(command.job_id)
+            elif command.job_id in self._callers:
+                return Turn.AFTER_COMMANDS
+        return turn
+
+
 def turn_of(command: Command | Invalid, state: PartitionState) -> Turn:
-    """What a command waits for. It does not depend on anything that changes in the state."""
+    """What a lone command waits for. It does not depend on anything that changes in the state."""
     if type(command) is Enqueue:
         if command.parents or command.member_of is not None or _has_key(command):
             return AFTER_MESSAGES

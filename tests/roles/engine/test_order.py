@@ -187,6 +187,34 @@ async def test_a_frozen_engine_holds_up_only_what_needs_the_order_even_through_a
     assert set((await house.reply_counts()).values()) == {1}
 
 
+@pytest.mark.parametrize("cluster", ["memory"], indirect=True)
+async def test_the_steps_that_a_job_sends_together_keep_their_order_behind_a_call_that_waits(wide_house):
+    """A replay sees the engine's order, and the attempt itself the order of sending."""
+    house = wide_house
+
+    def step(job_id, name, **fields):
+        command = lease(job_id, type="record_step", worker_id="w", name=name, command_id=name, **fields)
+        return house.record_of(command).value
+
+    wave = [
+        step("billing/caller", "before"),
+        step("billing/caller", "call#1:keyed", kind="Call", value=entry("billing/child", order_key="line")),
+        step("billing/caller", "call#1:plain", kind="Call", value=entry(plain_id(1))),
+        step("billing/caller", "behind"),
+        step("billing/other", "unrelated"),
+    ]
+    async with serving(house, METERS):
+        await start(house, "billing/caller")
+        await start(house, "billing/other")
+    async with frozen_engine(house), serving(house, METERS):
+        await house.append(NewRecord(house.topics.commands, METERS, b"billing", b"[%s]" % b",".join(wave)))
+        await house.reply("unrelated")
+    async with serving(house, METERS):
+        await house.reply("behind")
+    recorded = [each["name"] for each in await house.transitions(METERS) if each["type"] == "step_recorded"]
+    assert recorded == ["before", "unrelated", "call#1:keyed", "call#1:plain", "behind"]
+
+
 @with_open_transactions
 async def test_a_command_continues_when_an_open_transaction_is_aborted(wide_house):
     house = wide_house

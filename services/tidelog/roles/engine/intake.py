@@ -1,14 +1,15 @@
 """Decides the input of a partition: commands of clients, and messages of other partitions."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
 from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
-from tidelog.core.order import AFTER_MESSAGES, FREE, Turn, turn_of
+from tidelog.core.order import AFTER_MESSAGES, FREE, Turn, Turns, turn_of
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, split_command
 from tidelog.log.link_headers import AFTER_COMMANDS_BYTES
@@ -16,7 +17,7 @@ from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, reco
 from tidelog.log.topics import Topics
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch, Headers
 from tidelog.util.clock import Reminder
-from tidelog_events.codec import encode_command
+from tidelog_events.codec import encode_command, values_in
 from tidelog_events.commands import Claim, Command, Enqueue
 from tidelog_events.identity import ClientId
 from tidelog_events.instants import SECOND, Instant
@@ -34,12 +35,27 @@ _IN_LINKS = 1
 """The position of a command begins with the number of its topic. Generated job ids depend on it."""
 
 
+@dataclass(slots=True)
+class Element:
+    """One command of a record.
+
+    Attributes:
+        value: its encoding.
+        index: its place in an array. None if it is alone.
+    """
+
+    command: Command | Invalid | NotACommand
+    value: bytes | None
+    index: int | None
+    turn: Turn
+
+
 def is_message(record: Record) -> bool:
     """Whether a record is a message of another partition, not a command."""
     return MESSAGE in record.headers
 
 
-def read_command(record: Record, value: bytes | None) -> Command | Invalid | NotACommand:
+def _read_command(record: Record, value: bytes | None) -> Command | Invalid | NotACommand:
     """Parse one of the values that `values_in` finds in a record."""
     try:
         given = read_object(value)
@@ -96,9 +112,13 @@ class Intake:
         self._partitions = partitions
         self._key_reminder = Reminder()
 
-    def turn_of(self, command: Command | Invalid | NotACommand) -> Turn:
-        """What a result of `read_command` waits for."""
-        return FREE if isinstance(command, NotACommand) else turn_of(command, self._state)
+    def commands_in(self, record: Record) -> Iterator[Element]:
+        """Parse the commands of a record one by one, each with what it waits for."""
+        values, turns = values_in(record.value), Turns(self._state)
+        for index, value in enumerate(values):
+            command = _read_command(record, value)
+            turn = FREE if isinstance(command, NotACommand) else turns.of_next(command)
+            yield Element(command, value, None if len(values) == 1 else index, turn)
 
     async def decide_message(
         self,
@@ -120,20 +140,12 @@ class Intake:
         until = await commands_end(record) if type(message) is LinkParent else None
         batch.add(receive(self._state, message, now, until=until))
 
-    def decide_command(
-        self,
-        batch: CommitBatch,
-        command: Command | Invalid | NotACommand,
-        record: Record,
-        value: bytes | None,
-        index: int | None,
-        now: Instant,
-    ) -> None:
+    def decide_command(self, batch: CommitBatch, record: Record, element: Element, now: Instant) -> None:
         """Decide a command, forward it to its partition, or reject a value that is not a command.
 
-        `command` is what `read_command` has made of `value`. `index` is the value's place in an array, and
-        None if it is alone. The reply to a command in an array is in an array, too.
+        The reply to a command in an array is in an array, too.
         """
+        command, value, index = element.command, element.value, element.index
         if isinstance(command, NotACommand):
             batch.reject(_single(record, value, index), str(command))
             return
@@ -227,5 +239,5 @@ class Intake:
             # Other producers may write larger records than the port accepts.
             batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
         else:
-            is_ordered = self.turn_of(command) is AFTER_MESSAGES and room >= AFTER_COMMANDS_BYTES
+            is_ordered = turn_of(command, self._state) is AFTER_MESSAGES and room >= AFTER_COMMANDS_BYTES
             batch.forward(record, target, headers, is_ordered=is_ordered)
