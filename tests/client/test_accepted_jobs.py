@@ -6,7 +6,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, null
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
+from urllib.parse import urlsplit
 
 import httpx
 import pytest
@@ -14,6 +15,7 @@ import typer
 from tests.at_work import BOUND, at_work
 from tests.client.stalling import FAR, HOUR, NEAR, PARTITIONS, Site
 from tests.one_process import OneProcess
+from tests.providers.waiting import until
 
 from tidelog import (
     Client,
@@ -26,10 +28,10 @@ from tidelog import (
 )
 from tidelog.cli.commands import app as command_line
 from tidelog.cli.exits import ExitCode, exit_code
-from tidelog.client import reading
+from tidelog.client import freshness, reading
 from tidelog.client.lists.job_query import JobList
 from tidelog.client.sending import unconfirmed
-from tidelog.inspection import lag
+from tidelog.inspection import lag, undecided
 from tidelog.log.port import NewRecord
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.monitor.api.common import V1
@@ -41,6 +43,7 @@ from tidelog.util.clock import wall_clock
 from tidelog_events.identity import follow_up_key, partition_of, random_key
 from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import dumps
+from tidelog_postgres.errors import ProjectionUnavailable
 
 YESTERDAY = datetime.now(UTC) - timedelta(days=1)
 WORKFLOW = "report"
@@ -363,3 +366,41 @@ async def test_a_job_that_waits_in_an_outbox_is_not_missing(postgres_dsn):
         async with at_work(Relay(site.log, site.topics, postgres_dsn)):
             assert await finding
             assert await site.client.get("default/missing") is None
+
+
+async def test_a_job_whose_engine_still_asks_for_its_parent_is_not_missing(log_address, postgres_dsn):
+    async with installation(log_address, postgres_dsn) as (site, _), site.app.client() as other:
+        parent = await site.client.enqueue("parent", queue=FAR, key="parent", delay=HOUR)
+        async with site.frozen(FAR):
+            child = await site.client.send("child", queue=NEAR, parents=[parent])
+            await site.client.enqueue("later", queue=NEAR, key="later")  # the child's enqueue is pending now
+            findings = [await site.started(client.get(child)) for client in (other, site.client)]
+            with impatient_operators(), pytest.raises(ProjectionBehind):
+                await other.get(child, timeout=0.3)
+        assert all(await asyncio.gather(*findings))
+        assert await other.get(f"{NEAR}/missing") is None
+
+
+async def test_a_read_waits_only_for_the_enqueues_that_were_pending_when_it_began():
+    spans = iter([(4, 9), (5, 12), (6, 15), (7, 20)])
+    await undecided.outlast_pending((3, 5), AsyncMock(side_effect=spans))
+    assert next(spans) == (7, 20)
+
+
+@pytest.mark.parametrize("installed_schemas", [["tables"]])
+@pytest.mark.parametrize("is_reachable", [True, False])
+async def test_an_outbox_in_trouble_holds_up_no_read_of_another_job(postgres_dsn, is_reachable):
+    outboxes = () if is_reachable else (urlsplit(postgres_dsn)._replace(path="/dropped").geturl(),)
+    async with OneProcess(postgres_dsn, outbox=outboxes) as site, site.projector():
+        if is_reachable:
+            await (await Outbox.open(postgres_dsn, site.topics.commands, create=True)).close()
+            await site.sql("SELECT tidelog.enqueue('stuck')")
+        job_id = await site.client.send("greet")
+        with patch.object(freshness, "_outlast", wraps=freshness._outlast) as waiting:  # noqa: SLF001
+            finding = asyncio.create_task(site.client.get(job_id, timeout=BOUND))
+            await until(lambda: waiting.called, BOUND)
+        async with site.engine():
+            assert await finding
+            if not is_reachable:
+                with pytest.raises(ProjectionUnavailable, match=r"dropped.*TIDELOG_OUTBOX"):
+                    await site.client.get("default/missing")

@@ -16,13 +16,14 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum, auto
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from tidelog.client.errors import DEFAULT_TIMEOUT, EngineBehind, OutboxBehind, ProjectionBehind
 from tidelog.client.waiting import keep_on
 from tidelog.inspection.lag import end_of_events
-from tidelog.inspection.undecided import UndecidedWrites
+from tidelog.inspection.undecided import UndecidedWrites, outlast_pending
 from tidelog.log.port import Log, LogError, LogUnavailable
 from tidelog.log.topics import Topics
 from tidelog.util.clock import Backoff, cancel_and_wait, gather
@@ -31,6 +32,7 @@ from tidelog_events.identity import JobId, Partition, QueueName, partition_of
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_postgres.address import shown
+from tidelog_postgres.errors import ProjectionUnavailable
 from tidelog_projections.read.outbox import newest_waiting
 
 if TYPE_CHECKING:
@@ -200,13 +202,10 @@ class Freshness:
         return 0
 
     async def _await_outbox(self, address: str) -> None:
-        from tidelog_projections.projection import Projection
-
         async with AsyncExitStack() as stack:
             database = await self._open_tables()
             if database.address != shown(address):  # web processes would multiply a lasting connection
-                connecting = Projection.connect(address, max_connections=1)
-                database = await stack.enter_async_context(await connecting)
+                database = await stack.enter_async_context(await _connect_to_outbox(address))
             pauses = Backoff(0.005, _REPLY_SECONDS)
             newest = await database.read(newest_waiting, self._topics.commands)
             while newest is not None:
@@ -258,7 +257,9 @@ class Freshness:
     async def _ping(self, partition: Partition) -> int:
         if self._exchange is None:
             raise RuntimeError("This reader sends no commands.")
-        return await self._exchange.ping(partition)
+        ping = partial(self._exchange.ping, partition)
+        await outlast_pending(await ping(), ping)
+        return 0
 
     # --- From decided to the tables
 
@@ -320,6 +321,20 @@ class Freshness:
 
     async def _look_up_end(self, partition: Partition) -> int:
         return await end_of_events(await self._open_log(), self._topic, partition)
+
+
+async def _connect_to_outbox(address: str) -> Projection:
+    from tidelog_projections.projection import Projection
+
+    try:
+        return await Projection.connect(address, max_connections=1)
+    except ProjectionUnavailable as error:  # its message would blame TIDELOG_POSTGRES
+        message = (
+            f"The job may wait in the outbox {shown(address)}, which this process cannot read "
+            f"({error.__cause__ or error}). Check that this database runs, and check TIDELOG_OUTBOX."
+        )
+        error.args = (message,)
+        raise
 
 
 async def _await_engines(

@@ -1,7 +1,10 @@
 """Finds out from the log alone whether an engine has still to decide a write. It needs no engine for that."""
 
 import asyncio
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
 
 from tidelog.inspection.lag import LOG_TIMEOUT, next_records
 from tidelog.log.port import Isolation, Log, LogError, Record, TopicPartition
@@ -25,10 +28,34 @@ also stay parked for seconds before the engine's position passes it."""
 _PAUSES: Final = (0.002, 0.5)
 """The first and the longest pause between two readings of the engine's position, in seconds."""
 _READ_RECORDS: Final = 200
+_PENDING_HEADER: Final = "pending"
+
+PendingSpan: TypeAlias = tuple[int, int] | None
+"""The lowest and the highest number of a partition's pending enqueues, whose jobs do not exist yet."""
+
+
+def pending_headers(span: PendingSpan) -> tuple[tuple[str, bytes], ...]:
+    """The headers for the record of a position."""
+    return () if span is None else ((_PENDING_HEADER, msgspec.json.encode(span)),)
+
+
+async def outlast_pending(span: PendingSpan, read_again: Callable[[], Awaitable[PendingSpan]]) -> None:
+    """Wait until the enqueues of a span are decided. Later ones may never stop, so they do not count."""
+    pauses, now = Backoff(*_PAUSES), span
+    while span is not None and now is not None and now[0] <= span[1]:
+        await asyncio.sleep(pauses.take())
+        now = await read_again()
+
+
+class _Position(NamedTuple):
+    """What the engine's last transaction has recorded: the next offset of each input, and what is pending."""
+
+    offsets: dict[TopicPartition, int]
+    pending: PendingSpan
 
 
 class UndecidedWrites:
-    """The writes in `commands` and `links` that the position of their engine has not passed."""
+    """The writes in `commands` and `links` that their engine has not passed yet, or keeps as pending."""
 
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
@@ -41,23 +68,32 @@ class UndecidedWrites:
         Raises:
             LogError: the log cannot be read. On Kafka, the topic `state` needs an ACL that clients lack.
         """
+
+        async def read_pending() -> PendingSpan:
+            return (await self._position(log, inputs)).pending
+
         inputs = [TopicPartition(topic, partition) for topic in (self._topics.commands, self._topics.links)]
         ends = await gather(log.end_offset(each, Isolation.UNCOMMITTED) for each in inputs)
-        positions: dict[TopicPartition, int] = {}
+        settled: dict[TopicPartition, int] = {}
+        position = None
         pauses = Backoff(*_PAUSES)
         for source, end in zip(inputs, ends, strict=True):
-            if self._settled.get(source, 0) > end:  # the log has lost records, and uses their offsets again
-                del self._settled[source]
-            while (begin := self._settled.get(source, 0)) < end:
-                positions = positions or await self._positions(log, inputs)
-                write = await _first_write(log, source, max(begin, positions[source]), end)
-                while write is not None and positions[source] <= write:
+            begin = self._settled.get(source, 0)
+            if begin > end:  # the log has lost records, and uses their offsets again
+                begin = 0
+            while begin < end:
+                position = position or await self._position(log, inputs)
+                write = await _first_write(log, source, max(begin, position.offsets[source]), end)
+                while write is not None and position.offsets[source] <= write:
                     await asyncio.sleep(pauses.take())
-                    positions = await self._positions(log, inputs)
-                self._settled[source] = end if write is None else positions[source]
+                    position = await self._position(log, inputs)
+                begin = end if write is None else position.offsets[source]
+            settled[source] = end
+        if position is not None:
+            await outlast_pending(position.pending, read_pending)
+        self._settled |= settled
 
-    async def _positions(self, log: Log, inputs: list[TopicPartition]) -> dict[TopicPartition, int]:
-        """The next offset of `commands` and of `links`, as the engine's last transaction has recorded it."""
+    async def _position(self, log: Log, inputs: list[TopicPartition]) -> _Position:
         from tidelog.core.changelog import POSITION_KEY, positions_in  # it imports most of the core
 
         state, key = TopicPartition(self._topics.state, inputs[0].partition), POSITION_KEY.encode()
@@ -65,7 +101,13 @@ class UndecidedWrites:
         if record is None or record.key != key:
             record = (await newest_records(log, [state], timeout=LOG_TIMEOUT, key=key)).get(state)
         found = positions_in({POSITION_KEY: record.value}) if record and record.value else None
-        return dict(zip(inputs, (0, 0) if found is None else (found.commands, found.links), strict=True))
+        if record is None or found is None:
+            return _Position(dict.fromkeys(inputs, 0), None)
+        pending = dict(record.headers).get(_PENDING_HEADER)
+        return _Position(
+            dict(zip(inputs, (found.commands, found.links), strict=True)),
+            msgspec.json.decode(pending, type=tuple[int, int]) if pending else None,
+        )
 
 
 async def _first_write(log: Log, source: TopicPartition, begin: int, end: int) -> int | None:

@@ -1,7 +1,7 @@
 """Runs unlike coroutines at the same time, so that their round trips overlap."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
@@ -12,7 +12,7 @@ B = TypeVar("B")
 
 
 @asynccontextmanager
-async def meanwhile(work: Coroutine[Any, Any, A]) -> AsyncIterator[Awaitable[A]]:
+async def meanwhile(work: Coroutine[Any, Any, A]) -> AsyncIterator[asyncio.Task[A]]:
     """Start work that the block may await. Otherwise the work is cancelled, and its error is ignored."""
     task = asyncio.create_task(work)
     try:

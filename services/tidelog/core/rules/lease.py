@@ -79,7 +79,8 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
                 cancel_requested=job is not None and job.cancel_requested and not job.is_undoing,
             )
         )
-    decision.reply_in_parts(command, HeartbeatReply, "leases", rows)
+    pending = None if rows else decision.state.pending_span()
+    decision.reply_in_parts(command, HeartbeatReply, "leases", rows, pending=pending)
 
 
 def expire_leases(decision: Decision, limit: int) -> None:

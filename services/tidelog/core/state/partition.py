@@ -221,6 +221,11 @@ class PartitionState:
         self.pending.changed[job_id] = None
         return True
 
+    def pending_span(self) -> tuple[int, int] | None:
+        """The lowest and the highest number of the pending enqueues. None if there are none."""
+        numbers = [each.number for each in self.pending.values()]
+        return (min(numbers), max(numbers)) if numbers else None
+
     def new_link_number(self) -> int:
         """A number for a link that the parent's partition creates. No pending enqueue has a negative one."""
         self.next_pending_number += 1
