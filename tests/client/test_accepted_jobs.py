@@ -285,6 +285,8 @@ async def test_no_read_denies_an_accepted_job(log_address, postgres_dsn, tmp_pat
         assert [name for name, task in tasks.items() if not await task] == []
         assert (await browser.get(f"/api/v1/jobs/{ids.batch}")).status_code == 200
         assert (await browser.get(f"/api/v1/jobs/{NEAR}/missing")).status_code == 404
+        unknown = await browser.get(f"/jobs/{NEAR}/missing", headers={"Accept": "text/html"})
+        assert (unknown.status_code, f"There is no job {NEAR}/missing" in unknown.text) == (404, True)
 
 
 async def test_a_job_is_missing_without_an_engine_if_no_write_is_undecided(log_address, postgres_dsn):

@@ -133,7 +133,7 @@ async def test_jobs_in_every_state_and_with_every_past_have_a_page(
         shown.add(job.state)
     assert shown == set(JobState)
     unknown = await browser.get("/jobs/s/unknown", headers={"Accept": "text/html"})
-    assert (unknown.status_code, "No job has the id s/unknown" in unknown.text) == (404, True)
+    assert unknown.status_code == 503  # without the log, nothing shows that it is not on its way
 
 
 async def test_lists_do_not_contain_what_jobs_carry(
