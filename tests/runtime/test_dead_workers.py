@@ -13,6 +13,7 @@ from uuid import uuid4
 import asyncpg
 import pytest
 from tests.cli.running import SECONDS, Installation, Process, is_alive
+from tests.projections.tables import Tables
 from tests.providers.waiting import wait_until
 
 from tidelog.log.address import open_log
@@ -128,6 +129,19 @@ def lock_files_of(pid: int) -> list[Path]:
     return [file for file in files if f"-{pid}-".encode() in file.read_bytes()]
 
 
+def has_locks_for_members(site: Installation, pid: int) -> bool:
+    """A role writes its lock file only after it has joined its group."""
+    query = f"""SELECT member FROM tidelog_log.members JOIN tidelog_log.groups g ON g.id = group_id
+        WHERE member LIKE '%-{pid}-%' AND g.name ~ '-(engine|projector)$'"""  # noqa: S608
+
+    async def read() -> list[tuple]:
+        async with Tables.of(site.variables["TIDELOG_POSTGRES"]) as tables:
+            return await tables.tuples(query)
+
+    owners = tuple(file.read_text().partition("\n")[0] for file in lock_files_of(pid))
+    return all(member.startswith(owners) for (member,) in asyncio.run(read()))
+
+
 def prolong_members(site: Installation, pid: int, groups: str = "-(engine|projector)$") -> int:
     """Send heartbeats for a process in these groups, so that no timeout removes it. Returns their number."""
 
@@ -179,6 +193,7 @@ def test_a_killed_observer_keeps_its_timeout(site: Installation) -> None:
     with site.start("up", "mailing:app", "--no-monitor") as victim:
         pid = victim.popen.pid
         wait_until(lambda: prolong_members(site, pid) == 2 and prolong_members(site, pid, "-observer-look$"))
+        wait_until(lambda: has_locks_for_members(site, pid))
         victim.signal(signal.SIGKILL)
         victim.end()
     with site.start("up", "mailing:app", "--no-monitor"):
