@@ -31,7 +31,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 from prometheus_client import Counter, Gauge, Histogram
 from prometheus_client.metrics import MetricWrapperBase
-from pydantic import BaseModel, SecretBytes, SecretStr, TypeAdapter, model_serializer
+from pydantic import BaseModel, RootModel, SecretBytes, SecretStr, TypeAdapter, model_serializer
 
 from tidelog.django.discovery import _outside_event_loop
 from tidelog.handler.hints import required_secret
@@ -236,7 +236,9 @@ def test_a_secret_of_pydantic_is_recognised_by_its_serializer(secret):
     "__pydantic_decorators__",
     "__pydantic_extra__",
     "__pydantic_fields__",
+    "__pydantic_fields_set__",
     "__pydantic_generic_metadata__",
+    "__pydantic_root_model__",
     "__pydantic_serializer__",
 )
 def test_a_model_of_pydantic_describes_itself():
@@ -255,6 +257,8 @@ def test_a_model_of_pydantic_describes_itself():
     assert list(box.__pydantic_decorators__.model_serializers) == ["dump"]
     assert box.__pydantic_extra__ == {"label": "a"}
     assert list(type(box).__pydantic_fields__) == ["content"]
+    assert box.__pydantic_fields_set__ is box.model_fields_set
+    assert (box.__pydantic_root_model__, RootModel[int](1).__pydantic_root_model__) == (False, True)
     assert box.__pydantic_generic_metadata__["origin"] is Box
     assert box.__pydantic_serializer__.to_python(box) == "a box"
 

@@ -63,7 +63,8 @@ async def main():
         await h.run_until_idle()
         print(*(job.state for job in h.jobs()))
     async with app.client() as client:
-        print(await client.send("greet", queue="greetings", key="async"), await client.get("a/b"))
+        missing = await client.get("a/b")  # after the enqueue, it would wait for an engine
+        print(await client.send("greet", queue="greetings", key="async"), missing)
 
 
 asyncio.run(main())
