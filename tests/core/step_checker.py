@@ -6,7 +6,7 @@ from tests.fold import Folded
 from tests.torture.undos import begins_undos, owed_undos
 
 from tidelog_events.calls import Child
-from tidelog_events.instants import LAST_INSTANT, Instant
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant
 from tidelog_events.replies import Grant
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.steps import JobWait
@@ -31,6 +31,7 @@ class LoggedSteps:
     """The calls of its wait that the engine is to begin."""
     owes_call: bool = False
     timeouts: dict[str, Instant] = field(default_factory=dict)
+    may_hold_timeouts: bool = False
     sleeps: dict[str, Instant] = field(default_factory=dict)
     cursor: bytes = b"null"
     waits: int = 0
@@ -88,7 +89,9 @@ class LoggedSteps:
                 self.cursor = event.cursor
             case Returned(wait=wait) if wait is not None:
                 assert before.cancel_requested is self.is_undoing
-                assert event.due_time == wait.until
+                # An engine that holds timeouts back puts off a job whose wait has ended unrecorded.
+                is_put_off = wait.until <= event.at and event.due_time == event.at + SECOND // 2
+                assert event.due_time == wait.until or (is_put_off and self.may_hold_timeouts)
                 self.waits += 1
                 assert all(wait.until <= each.until for each in wait.named)
                 unbegun = (each for each in wait.named if each.kind == "Call" and each.name not in self.tries)

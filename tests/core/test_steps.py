@@ -73,6 +73,26 @@ def test_a_signal_that_waited_in_the_log_during_a_takeover_is_in_time() -> None:
     assert send(partition, 20, {"type": "signal_job", "job_id": "q/b", "name": "ok"}).result == "Duplicate"
 
 
+def test_a_job_does_not_run_in_a_loop_while_its_timeout_is_held_back() -> None:
+    partition = StoredPartition()
+    wait = {
+        "outcome": "Returned",
+        "next_due": "1970-01-01T00:00:10Z",
+        "wait": {"kind": "Signal", "name": "ok"},
+    }
+    send(partition, 0, playing.enqueue("q/a"))
+    send(partition, 0, playing.claim("q", "w"))
+    send(partition, 0, playing.report("w", playing.lease("q/a", **wait)))
+    partition.state.has_backlog = True
+    assert send(partition, 20, playing.claim("q", "w")).jobs
+    send(partition, 20, playing.report("w", playing.lease("q/a", 2, **wait)))
+    assert not send(partition, 20, playing.claim("q", "w")).jobs
+    assert send(partition, 20, {"type": "signal_job", "job_id": "q/a", "name": "ok"}).result == "Ok"
+    assert send(partition, 20, playing.claim("q", "w")).jobs
+    send(partition, 20, playing.report("w", playing.lease("q/a", 3, **wait)))
+    assert send(partition, 20, playing.claim("q", "w")).jobs, "a wait that has its signal is not put off"
+
+
 def test_a_claim_gets_fewer_jobs_if_their_steps_are_large() -> None:
     partition = StoredPartition()
     for number in range(130):

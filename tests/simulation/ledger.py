@@ -131,11 +131,15 @@ class PartitionFold:
         self.backlog_end = backlog_end
         self.checker.served = {queue: {} for queue in self.checker.served}
 
-    def add(self, event):
+    def add(self, event, now):
         """Raises `AssertionError` if the event breaks a rule."""
         job = self.checker.jobs.get(getattr(event, "job_id", None))
-        if isinstance(event, JobSignalled) and positions_in(self.entries).commands < self.backlog_end:
-            job.steps.timeouts.pop(event.name, None)  # it was sent before the takeover
+        if isinstance(event, JobSignalled | Returned):
+            # The engine may not have decided a signal from before its takeover, or one that waits for links.
+            is_behind = positions_in(self.entries).commands < self.backlog_end
+            job.steps.may_hold_timeouts = is_behind or self.backlog.has_overdue_signal(now)
+            if isinstance(event, JobSignalled) and job.steps.may_hold_timeouts:
+                job.steps.timeouts.pop(event.name, None)
         self.checker.see(event)
         self.events.append(event)
         if isinstance(event, JobEvent | Purged):
@@ -297,7 +301,7 @@ class Ledger:
             self.extra_jobs.sent(command)
             if command["type"] == "claim":
                 self._claimed_at.setdefault(command["command_id"], self._now())
-            self.folds[record.partition].backlog.sent(command)
+            self.folds[record.partition].backlog.sent(command, self._now())
             if command["type"] == "poll_steps":
                 self.replays.occurred.add("lingering")
             is_enqueue = command["type"] == "enqueue"
@@ -310,6 +314,7 @@ class Ledger:
     def _take_replies(self, record):
         for reply in map(orjson.loads, values_in(record.value)):
             self.order.replied(reply)
+            self.folds[reply["partition"]].backlog.replied(reply, self._now())
             if reply["type"] == "hello":
                 self.folds[reply["partition"]].taken_over(reply["position"])
             elif reply["type"] not in ("claim", "watch_job", "expire_worker", "cancel_requested"):
@@ -342,7 +347,7 @@ class Ledger:
             self.restarted.add(event.job_id)
         self.run_audit([event])
         try:
-            fold.add(event)
+            fold.add(event, self._now())
         except (AssertionError, KeyError) as error:
             self.report_assertion(Invariant.CONTRACT, record.value.decode(), error)
         else:

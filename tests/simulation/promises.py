@@ -73,16 +73,33 @@ class Cursors:
                 yield f"{event.job_id} saved the cursor {saved}, but the log has {cursor}"
 
 
+_PATIENCE = 0.5
+
+
 class Backlog:
     """A signal that was in the log of a partition before a takeover is not too late."""
 
     def __init__(self):
         self._sent = {}
         self._owed = {}  # by job and name of the wait, the command that ends it
+        self._sent_at = {}  # by command id, when each undecided copy of a signal has reached the log
+        self._overdue_at = None  # when such a copy that had waited long was last decided
 
-    def sent(self, command):
+    def sent(self, command, now):
         if command["type"] in ("signal", "signal_job"):
             self._sent[command["command_id"]] = command
+            self._sent_at.setdefault(command["command_id"], []).append(now)
+
+    def replied(self, reply, now):
+        if times := self._sent_at.get(reply.get("command_id")):
+            if self.has_overdue_signal(now):
+                self._overdue_at = now
+            del times[0]
+
+    def has_overdue_signal(self, now):
+        """Whether a signal has waited so long that other commands may overtake it, up to this transaction."""
+        firsts = [times[0] for times in self._sent_at.values() if times]
+        return self._overdue_at == now or any(now - each >= _PATIENCE for each in firsts)
 
     def taken_over(self, jobs, undecided):
         """Note the waits of these `LoggedJob`s that an undecided command will end."""

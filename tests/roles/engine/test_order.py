@@ -239,6 +239,18 @@ async def test_a_signal_that_waits_behind_an_open_transaction_is_not_too_late(wi
 
 
 @pytest.mark.parametrize("cluster", ["memory"], indirect=True)
+async def test_a_signal_times_out_while_an_enqueue_waits_behind_an_open_transaction(wide_house):
+    house = wide_house
+    async with serving(house, METERS):
+        await house.ask(enqueue("billing/a", signal={"key": "go", "timeout_seconds": 60}, command_id="a"))
+        async with frozen_engine(house):
+            await house.send(enqueue("billing/keyed", command_id="keyed"))
+            await house.ask(enqueue(plain_id(1), command_id="1"))
+            house.clock.advance(120)
+            await house.until_step("dead_lettered billing/a", METERS)
+
+
+@pytest.mark.parametrize("cluster", ["memory"], indirect=True)
 async def test_a_lease_expires_while_an_enqueue_waits_behind_an_open_transaction(wide_house):
     house = wide_house
     async with serving(house, METERS):

@@ -14,7 +14,7 @@ from tidelog.core.rules.followups import start_follow_ups
 from tidelog.core.rules.key_control import pause_key_for_worker
 from tidelog.core.rules.lease import leased_job, save_cursor
 from tidelog.core.rules.queue_control import pause_for_worker
-from tidelog.core.rules.steps import begin_wait
+from tidelog.core.rules.steps import begin_wait, due_time_of
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
 from tidelog_events.bounds import MAX_OUTPUT_BYTES, MAX_TEXT_BYTES, cut_text
@@ -254,7 +254,7 @@ def _event_of(
             )
         case ReturnedOutcome():
             due = now if row.next_due is None else row.next_due
-            due = due if wait is None else wait.until
+            due = due if wait is None else due_time_of(decision, job, wait)
             fields["handler_version"], fields["notes"] = row.handler_version or UNSET, row.notes
             fields["unstarted"] = row.unstarted
             event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)

@@ -19,7 +19,7 @@ from tidelog.core.state.entities import Job
 from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
 from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, Report, ReturnedOutcome, SignalJob, StepCommand
-from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, Micros, later, parse_instant
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
@@ -37,6 +37,7 @@ from tidelog_events.transitions import JobSignalled, StepRecorded, StepsDropped
 from tidelog_events.wire import derive, encode
 
 StepRefusal: TypeAlias = tuple[Result, str]
+_BACKLOG_PAUSE: Final = Micros(SECOND // 2)
 
 
 def poll_steps(decision: Decision, command: PollSteps) -> None:
@@ -201,6 +202,20 @@ def begin_wait(
         if not others and first.kind is WaitKind.SLEEP:
             _record_sleep(decision, report, job, first, row.handler_version)
     return derive(JobWait, first, others=tuple(others) or UNSET, all_calls=wait.all_calls or UNSET)
+
+
+def due_time_of(decision: Decision, job: Job, wait: JobWait) -> Instant:
+    """When a job that begins a wait is due.
+
+    While no wait times out, a job whose wait has ended would only wait again, so it must not run in a loop.
+    """
+    if wait.until > decision.now or not decision.state.has_backlog:
+        return wait.until
+    steps = () if job.journal is None else job.journal.steps
+    ended = (each for each in wait.named if each.until <= decision.now)
+    if wait.name is None or any(each.kind is WaitKind.CALL or each.name in steps for each in ended):
+        return wait.until
+    return later(decision.now, _BACKLOG_PAUSE)
 
 
 def _ends_of_calls(

@@ -146,8 +146,8 @@ class PartitionState:
         self.served_since: Instant | None = None
         """The time of the first decision after the takeover."""
         self.has_backlog = False
-        """Whether the log has commands from before a takeover. A signal may be among them, so none times out
-        before they are decided."""
+        """Whether a signal may be undecided that was sent in time, so that no wait times out yet. It may be
+        among the commands from before a takeover, or wait for the messages of other partitions."""
         self.read_until: Instant | None = None
         """All commands that the log had at this time are decided. None if commands never wait in a log."""
         self.failed: Counter[tuple[QueueName, JobState]] = Counter()

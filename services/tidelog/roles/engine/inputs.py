@@ -16,7 +16,7 @@ from typing import Final
 
 from tidelog.log.link_headers import commands_before
 from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
-from tidelog_events.commands import RecordStep, Report
+from tidelog_events.commands import RecordStep, Report, SendSignal, SignalJob
 
 _PATIENCE_SECONDS: Final = 0.5
 """For so long, a waiting command holds up all later ones. A healthy transaction ends much sooner."""
@@ -82,6 +82,7 @@ class Inputs:
         self._passed: deque[Record] = deque()  # before `_commands.records`; their free commands are decided
         self._is_last_passed_done = False
         self._passed_outcomes: deque[int] = deque()  # the offsets of those with a waiting report or step
+        self._last_passed_signal = -1  # the offset of the newest one with a waiting signal
 
     @property
     def has_records(self) -> bool:
@@ -89,7 +90,12 @@ class Inputs:
         return bool(self._commands.records or self._passed or self._links.records)
 
     @property
-    def is_overdue(self) -> bool:
+    def has_waiting_signal(self) -> bool:
+        """Whether a signal is among the commands that others may overtake."""
+        return bool(self._passed) and self._passed[0].offset <= self._last_passed_signal
+
+    @property
+    def _is_overdue(self) -> bool:
         """Whether a command has waited so long that others may overtake it."""
         return self._held_since is not None and time.monotonic() - self._held_since >= _PATIENCE_SECONDS
 
@@ -170,7 +176,7 @@ class Inputs:
 
     def next_to_overtake(self) -> Record | None:
         """The next record whose free commands go before an overdue command, if any."""
-        return self._commands.records[0] if self._commands.records and self.is_overdue else None
+        return self._commands.records[0] if self._commands.records and self._is_overdue else None
 
     def note_overtaken(self, waiting: set[type]) -> None:
         """The free commands of that record are decided. `waiting` has the classes of its other commands.
@@ -180,6 +186,8 @@ class Inputs:
         is_done = not waiting
         if Report in waiting or RecordStep in waiting:
             self._passed_outcomes.append(self._commands.records[0].offset)
+        if SendSignal in waiting or SignalJob in waiting:
+            self._last_passed_signal = self._commands.records[0].offset
         if is_done and self._passed and self._is_last_passed_done:
             self._commands.size -= _size(self._passed.pop())
         self._passed.append(self._commands.records.popleft())
