@@ -28,7 +28,7 @@ from tests.simulation.states import (
     Projection,
     differences_from_log,
     differences_in_future,
-    has_uncommitted_keepers,
+    has_uncommitted_fields,
     restored_from_log,
 )
 from tests.torture import audit
@@ -307,7 +307,7 @@ class _Run(logging.Handler):
             # one of its decisions short.
             is_whole = Fault.STORE_DAMAGED not in self._installation.conditions.occurred
             is_level = previous is not None and is_whole and _progress_of(previous) == _progress_of(state)
-            if is_level and not has_uncommitted_keepers(previous, self._ledger.folds[state.partition]):
+            if is_level and not has_uncommitted_fields(previous, self._ledger.folds[state.partition]):
                 self._check_future(state, previous)
         return term
 

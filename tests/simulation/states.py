@@ -1,6 +1,7 @@
 """Compares the state in an engine with the ledger's fold of the log, a restored state and the projection."""
 
 from collections import Counter
+from operator import attrgetter
 
 from msgspec.structs import astuple
 from tests.core.futures import copy_of, first_difference
@@ -97,11 +98,12 @@ def differences_from_log(state, fold):
     yield from _differences(where, found, entries)
 
 
-def has_uncommitted_keepers(state, fold):
-    """Whether a state has renewed the keeper of a job, which takes no event, and the log lacks that."""
+def has_uncommitted_fields(state, fold):
+    """Whether a state has changed a field of a job that takes no event, and the log lacks that."""
     kept = [job for job in state.jobs.values() if isinstance(job, Job) and job.job_id in fold.entries]
     pairs = ((job, decode_job(fold.entries[job.job_id])) for job in kept)
-    return any((job.kept_for, job.failure) != (logged.kept_for, logged.failure) for job, logged in pairs)
+    fields = attrgetter("kept_for", "failure", "wait_ends")
+    return any(fields(job) != fields(logged) for job, logged in pairs)
 
 
 def restored_from_log(state, fold):
