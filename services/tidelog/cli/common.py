@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 from tidelog.cli.console import print_message, print_result
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, ScheduleIdArgument, TimeoutOption
 from tidelog.runtime.connections import open_client, open_log
+from tidelog.util.lazy import Lazy
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from tidelog.client.client import Client
     from tidelog.client.freshness import Subject
     from tidelog.client.reading import Reads
+    from tidelog.log.port import Log
     from tidelog.settings import Settings
     from tidelog_events.identity import JobId
     from tidelog_events.states import JobState
@@ -38,17 +40,21 @@ def without_password(address: str) -> str:
 
 
 @asynccontextmanager
-async def open_reads(settings: Settings, *, retries: bool = True) -> AsyncIterator[Reads[Projection]]:
-    """The door through which commands read the tables. It connects to the log when a read needs that."""
+async def open_reads(
+    settings: Settings, log: Lazy[Log] | None = None, *, retries: bool = True
+) -> AsyncIterator[Reads[Projection]]:
+    """The door through which commands read the tables. It connects to the log when a read needs that.
+
+    A command that reads the log too passes it, and so needs only one connection. This closes it.
+    """
     from tidelog.client.freshness import Freshness
     from tidelog.client.lazy_projection import LazyProjection
     from tidelog.client.reading import Reads
-    from tidelog.util.lazy import Lazy
     from tidelog_projections.projection import Projection
 
     connect = partial(Projection.connect, settings.postgres)
     postgres = LazyProjection(connect if retries else partial(connect, retry_seconds=0))
-    log = Lazy(partial(open_log, settings))
+    log = log or Lazy(partial(open_log, settings))
     catch_up = Freshness(postgres.open, log.get, settings.topics, settings.outboxes)
     async with AsyncExitStack() as stack:
         for part in (postgres, log, catch_up):

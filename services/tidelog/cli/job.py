@@ -1,6 +1,7 @@
 """Commands about one job: `job`, `batch`, `history` and `why`."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -148,15 +149,17 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     from tidelog.client.reading import tables_to_explain
     from tidelog.explain.why import ReasonCode
     from tidelog.explain.why.asking import ask_why_and_timeline
+    from tidelog.util.lazy import Lazy
     from tidelog.util.together import meanwhile
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
+    lazy_log = Lazy(partial(open_log, settings))
     async with (
-        open_reads(settings) as reads,
+        open_reads(settings, lazy_log) as reads,
         meanwhile(tables_to_explain(reads, valid_id)) as opening,
-        open_log(settings) as log,
     ):
+        log = await lazy_log.get()
         projection, behind = await opening
         answer, timeline = await ask_why_and_timeline(
             log, settings.topics, projection, valid_id, behind=behind
