@@ -52,7 +52,7 @@ AFTER_MESSAGES: Final = Turn.AFTER_MESSAGES
 _CALL: Final = StepKind.CALL
 
 
-class Turns:
+class RecordTurns:
     """What the commands of one record wait for. Ask for each of them, from the first to the last.
 
     A worker sends the steps of concurrent branches in one record, and relies on their order. So no step

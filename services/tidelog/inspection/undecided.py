@@ -47,7 +47,7 @@ async def outlast_pending(span: PendingSpan, read_again: Callable[[], Awaitable[
         now = await read_again()
 
 
-class _Position(NamedTuple):
+class _EnginePosition(NamedTuple):
     """What the engine's last transaction has recorded: the next offset of each input, and what is pending."""
 
     offsets: dict[TopicPartition, int]
@@ -93,7 +93,7 @@ class UndecidedWrites:
             await outlast_pending(position.pending, read_pending)
         self._settled |= settled
 
-    async def _position(self, log: Log, inputs: list[TopicPartition]) -> _Position:
+    async def _position(self, log: Log, inputs: list[TopicPartition]) -> _EnginePosition:
         from tidelog.core.changelog import POSITION_KEY, positions_in  # it imports most of the core
 
         state, key = TopicPartition(self._topics.state, inputs[0].partition), POSITION_KEY.encode()
@@ -102,9 +102,9 @@ class UndecidedWrites:
             record = (await newest_records(log, [state], timeout=LOG_TIMEOUT, key=key)).get(state)
         found = positions_in({POSITION_KEY: record.value}) if record and record.value else None
         if record is None or found is None:
-            return _Position(dict.fromkeys(inputs, 0), None)
+            return _EnginePosition(dict.fromkeys(inputs, 0), None)
         pending = dict(record.headers).get(_PENDING_HEADER)
-        return _Position(
+        return _EnginePosition(
             dict(zip(inputs, (found.commands, found.links), strict=True)),
             msgspec.json.decode(pending, type=tuple[int, int]) if pending else None,
         )

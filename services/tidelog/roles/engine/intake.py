@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
 from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
-from tidelog.core.order import AFTER_MESSAGES, FREE, Turn, Turns, turn_of
+from tidelog.core.order import AFTER_MESSAGES, FREE, RecordTurns, Turn, turn_of
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, split_command
 from tidelog.log.link_headers import AFTER_COMMANDS_BYTES
@@ -114,7 +114,7 @@ class Intake:
 
     def commands_in(self, record: Record) -> Iterator[Element]:
         """Parse the commands of a record one by one, each with what it waits for."""
-        values, turns = values_in(record.value), Turns(self._state)
+        values, turns = values_in(record.value), RecordTurns(self._state)
         for index, value in enumerate(values):
             command = _read_command(record, value)
             turn = FREE if isinstance(command, NotACommand) else turns.of_next(command)

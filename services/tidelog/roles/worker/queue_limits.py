@@ -7,7 +7,6 @@ under an engine of 0.11.0, which refuses the command.
 
 import asyncio
 import logging
-import shlex
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from tidelog.log.port import LogError, NewRecord, Producer
 from tidelog.roles.worker.driver_port import LimitsApply
 from tidelog.util.clock import pause, wall_clock
 from tidelog.util.formatting import first_few
+from tidelog.util.shell import suggest
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import DeclareLimits
 from tidelog_events.identity import (
@@ -165,8 +165,8 @@ class LimitDeclarations:
                 self._logged_stricter.add(application)
                 _logger.info(
                     "Another application has declared stricter limits for a queue of this worker. If it no"
-                    " longer serves that queue, end them with `tidelog retire %s`.",
-                    shlex.quote(application_in(application) or ""),
+                    " longer serves that queue, end them with %s.",
+                    suggest("retire", application_in(application) or ""),
                 )
 
     def _log_wait(self) -> None:
