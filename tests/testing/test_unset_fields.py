@@ -29,6 +29,7 @@ from tidelog.encryption import Encryption, Keys
 from tidelog.handler import signature
 from tidelog.handler.durable import step_records
 from tidelog.testing import Harness
+from tidelog.values.typed import unset_writer
 from tidelog_events.transitions import Enqueued, StepRecorded
 from tidelog_events.unset_fields import UNSET_FIELDS
 
@@ -156,7 +157,7 @@ async def test_a_call_that_was_recorded_with_all_fields_continues(monkeypatch):
 
     async with Harness(app) as h:
         with monkeypatch.context() as patch:
-            patch.setattr(signature, "unset_fields", lambda _: ({}, {}))
+            patch.setattr(unset_writer, "unset_fields", lambda *_: ({}, {}))
             job_id = await h.enqueue(caller.job())
             await h.run_due()
         assert "email" in json.loads(h.jobs(wire_name="child")[0].payload)["given"]

@@ -7,7 +7,6 @@ is checked for each value: a handler receives the arguments that were given, or 
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from difflib import get_close_matches
 from functools import cached_property, partial
 from typing import Annotated, Any, Final, TypeAlias
@@ -51,7 +50,8 @@ from tidelog.values.typed.roundtrip import (
     kind_of_error,
     omission,
 )
-from tidelog.values.typed.unset import ALL_FIELDS, UnsetReader, json_of, unset_fields, with_unset_fields
+from tidelog.values.typed.unset import ALL_FIELDS, Exclude, Omit, UnsetReader
+from tidelog.values.typed.unset_writer import PlainForm, write_unset_fields
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes, from_json_types, from_python
 from tidelog_events.unset_fields import UNSET_FIELDS, has_unset_fields
@@ -230,7 +230,7 @@ class HandlerSignature:
             except InvalidArguments as refusal:
                 refusals.append(refusal)
                 continue
-            return self._with_unset_fields(rewound, sent, options, dumped, complete), complete
+            return self._stored_payload(rewound, sent, options, dumped, complete), complete
         raise refusals[1]  # the refusal of the dump that is meant for a round trip
 
     def _checked_dump(
@@ -241,7 +241,7 @@ class HandlerSignature:
         self._check_arrival(sent, dumped, payload)
         return dumped, payload
 
-    def _with_unset_fields(
+    def _stored_payload(
         self,
         model: Callable[[], BaseModel],
         sent: Mapping[str, object],
@@ -251,35 +251,28 @@ class HandlerSignature:
     ) -> JsonBytes:
         """The payload with the member for unset fields. `dumped` and `payload` are checked, and lack it."""
         values = {field: sent[field] for field in sent if self._checks[field] is Check.ROUND_TRIP}
-        unset, omitted = unset_fields(values)
-        if not unset and not omitted:
-            return payload
-        complete = dumped
-        if type(payload) is WithSecrets or options.get("exclude_unset"):
-            try:
-                complete = self._by_name(model(), "json", {"by_alias": options["by_alias"], **ALL_FIELDS})
-            except TypeError, ValueError, RuntimeError:  # a serializer fails at a default
-                return payload
-        if omitted:
-            try:
-                dumped, payload = self._checked_dump(model(), sent, {**options, "exclude": omitted})
-            except InvalidArguments:  # a validator or a union may need the fields
-                omitted = {}
-        if omitted == unset:
-            return self._marked(with_unset_fields(dumped, dumped, complete), payload)
-        with suppress(InvalidArguments):
-            given, _ = self._dump(model(), {**options, "exclude": unset})
-            marked = self._marked(with_unset_fields(dumped, given, complete), payload)
-            self._check_arrival(sent, dumped, marked)
-            return marked
-        return payload
+        whole = PlainForm(values, dumped, payload)
 
-    def _marked(self, arguments: dict[str, Any], plain: JsonBytes) -> JsonBytes:
-        """The JSON of arguments with unset fields. It has the secrets of `plain`, and no others."""
-        if self.keeps_extra_fields:
-            # The last release would give the handler the member as an extra field. It refuses this payload.
-            arguments = {**arguments, UNSET_FIELDS: {}}
-        return type(plain)(json_of(arguments))
+        def without(fields: Exclude) -> PlainForm:
+            if not fields:
+                return whole
+            return PlainForm(values, *self._checked_dump(model(), sent, {**options, "exclude": fields}))
+
+        def dump_all_fields(_: object) -> object:
+            if type(payload) is WithSecrets or options.get("exclude_unset"):
+                return self._by_name(model(), "json", {"by_alias": options["by_alias"], **ALL_FIELDS})
+            return dumped
+
+        return write_unset_fields(
+            values,
+            Omit.ALL,
+            whole=lambda: whole,
+            without=without,
+            dump=lambda _, fields: self._dump(model(), {**options, "exclude": fields})[0],
+            dump_all_fields=dump_all_fields,
+            check=lambda plain, text: self._check_arrival(sent, plain.dumped, text),
+            marks_root=self.keeps_extra_fields,  # or the last release takes the member for an extra field
+        )
 
     def _items(self, field: str, iterator: Iterator[object]) -> list[object]:
         try:

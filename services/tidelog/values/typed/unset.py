@@ -1,4 +1,4 @@
-"""Stores the unset fields of models with their values, and restores them as unset (ADR 26).
+"""Finds the unset fields of models, and restores those that `unset_writer.py` has stored (ADR 26).
 
 A partial update applies `model_dump(exclude_unset=True)`, and would otherwise reset every other field.
 pydantic's own `exclude_unset` leaves out too much: a value from a factory such as `uuid4`, what was appended
@@ -6,6 +6,7 @@ to a default list, and the `Literal` that tells the classes of a union apart. Th
 """
 
 import dataclasses
+import enum
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import reduce
 from operator import getitem
@@ -16,8 +17,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from tidelog.values.typed.roundtrip import MASK, SCALARS, SECRETS, difference
-from tidelog_events.jsontext import Json, JsonBytes, NotStorable, dumps, from_python, loads
-from tidelog_events.unset_fields import UNSET_FIELDS, JsonPath, load_complete, take_unset_fields
+from tidelog_events.jsontext import Json, dumps, loads
+from tidelog_events.unset_fields import JsonPath, load_complete, take_unset_fields
 
 T = TypeVar("T")
 
@@ -31,40 +32,57 @@ Exclude: TypeAlias = dict[Any, Any]
 """The parts that a dump leaves out, as pydantic takes them."""
 
 
-def unset_fields(value: object, *, omits_only_empty: bool = False) -> tuple[Exclude, Exclude]:
-    """The unset fields of the models in a value, and the fields that are omitted from their places.
+class Omit(enum.Enum):
+    """Which unset fields are omitted from their own places, if they equal their defaults.
 
-    The last release takes a field in its own place for set, and gives any other its default. So a field is
-    omitted from its place if it equals its default. With `omits_only_empty`, it must also be None or empty.
+    The last release takes a field in its own place for set, and gives any other its default.
     """
+
+    ALL = enum.auto()
+    EMPTY = enum.auto()
+    """Those that are None or an empty collection."""
+    NONE = enum.auto()
+
+
+def unset_fields(value: object, omit: Omit = Omit.ALL) -> tuple[Exclude, Exclude]:
+    """The unset fields of the models in a value, and the fields that are omitted from their places."""
     items: Iterable[tuple[Any, object]]
     declared: Mapping[str, FieldInfo] = {}
     given: Container[str] = ()
-    if isinstance(value, BaseModel):
-        if value.__pydantic_root_model__:
-            return unset_fields(cast("RootModel[Any]", value).root, omits_only_empty=omits_only_empty)
-        items, declared, given = vars(value).items(), value.__pydantic_fields__, value.__pydantic_fields_set__
-    else:
+    if not isinstance(value, BaseModel):
         items = _items_of(value)
+    elif value.__pydantic_root_model__:
+        return unset_fields(cast("RootModel[Any]", value).root, omit)
+    else:
+        items, declared, given = vars(value).items(), value.__pydantic_fields__, value.__pydantic_fields_set__
     unset: Exclude = {}
     omitted: Exclude = {}
     for key, item in items:
-        if key in declared and key not in given and not _is_tag(field := declared[key]):
-            if _is_default(field, item):
-                if not isinstance(item, SECRETS):  # a serializer would reveal it
-                    unset[key] = True
-                if not omits_only_empty or item is None or _is_empty(item):
-                    omitted[key] = True
-                    continue
-            elif field.default_factory is None and type(item).__hash__ is not None:
-                unset[key] = True  # nobody has changed it in place, so it is the default of an earlier deploy
+        if key in declared and key not in given:
+            is_unset, is_omitted = _field_rule(declared[key], item, omit)
+            if is_unset:
+                unset[key] = True
+            if is_omitted:
+                omitted[key] = True
+                continue
         if type(item) not in SCALARS:
-            unset_within, omitted_within = unset_fields(item, omits_only_empty=omits_only_empty)
+            unset_within, omitted_within = unset_fields(item, omit)
             if unset_within:
                 unset.setdefault(key, unset_within)
             if omitted_within:
                 omitted[key] = omitted_within
     return unset, omitted
+
+
+def _field_rule(field: FieldInfo, value: object, omit: Omit) -> tuple[bool, bool]:
+    """Whether a field that nobody has set is stored as unset, and whether it is omitted from its place."""
+    if _is_tag(field):
+        return False, False
+    if not _is_default(field, value):
+        # Nobody can change a hashable value in place, so it is the default of an earlier deploy.
+        return field.default_factory is None and type(value).__hash__ is not None, False
+    is_omitted = omit is Omit.ALL or (omit is Omit.EMPTY and (value is None or _is_empty(value)))
+    return not isinstance(value, SECRETS), is_omitted  # a serializer would reveal a secret
 
 
 def _items_of(value: object) -> Iterable[tuple[Any, object]]:
@@ -94,51 +112,6 @@ def _is_empty(value: object) -> bool:
 def _is_tag(field: FieldInfo) -> bool:
     hint: object = field.annotation
     return type(hint) is _LITERAL and len(get_args(hint)) == 1
-
-
-def with_unset_fields(stored: Any, given: Any, complete: Any) -> Any:
-    """A dump whose objects have the member for their unset fields. The arguments are dumps of one value.
-
-    Args:
-        stored: the dump that gets the members. It lacks the omitted fields, and must give the value.
-        given: the dump without the unset fields.
-        complete: the dump with `ALL_FIELDS`.
-    """
-    kind = type(complete)
-    if type(stored) is not kind or type(given) is not kind or given == complete:
-        return stored
-    if kind is list and len(stored) == len(given) == len(complete):
-        return list(map(with_unset_fields, stored, given, complete, strict=True))
-    if kind is not dict:
-        return stored
-    marked = dict(stored)
-    unset = {}
-    for key, item in complete.items():
-        if key not in given and _can_store(item):
-            unset[key] = item
-        if key in stored and type(item) not in SCALARS:
-            marked[key] = with_unset_fields(stored[key], given.get(key, stored[key]), item)
-    if unset:
-        marked[UNSET_FIELDS] = unset
-    return marked
-
-
-def json_of(dumped: Json) -> JsonBytes:
-    """Write a dump whose parts are known to be storable. That is faster than `from_python`."""
-    try:
-        return dumps(dumped)
-    except TypeError:  # a subclass of a type of JSON
-        return from_python(dumped)
-
-
-def _can_store(default: Json) -> bool:
-    """JSON cannot hold some defaults, such as infinity, and must not hold a secret."""
-    if default is None or type(default) in (str, int, bool):
-        return default != MASK
-    try:
-        return not default or MASK not in from_python(default).decode()
-    except NotStorable:
-        return False
 
 
 class _UnsetField(NamedTuple):
