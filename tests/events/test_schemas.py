@@ -55,9 +55,12 @@ def test_events_match(name: str) -> None:
     }
     optional |= {"unique_key", "cancel_at_deadline", "replaces", "replaces_half_done", "undo", "keep_key"}
     optional |= {"extra", "unstarted", "keeps_tokens", "debounce_until"}
-    if event["type"] == "steps_dropped":
+    optional |= {"job_type"}
+    if event["type"] == "worker_joined":
+        optional |= {"application", "digest", "slots"}
+    elif event["type"] == "steps_dropped":
         optional.remove("dropped_steps")
-    elif event["type"] not in ("leased", "lease_renewed", "lease_expired"):
+    elif event["type"] not in ("leased", "lease_renewed", "lease_expired") and "worker_" not in event["type"]:
         optional.add("worker_id")
     if event["type"] in {"enqueued", "revived"}:
         optional.add("batch")

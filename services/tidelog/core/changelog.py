@@ -135,6 +135,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
         overtaken: as in `InputPositions`. A release that drops it decides these commands again.
         zones: the release of the time zone database that the next ticks were computed with.
         first_dirty: the first event that the entries of jobs may lack. None if they lack no event.
+        is_roster_whole: as in `Roster`. None if the engine keeps no roster, as that of 0.12.0.
     """
 
     sequence: Sequence
@@ -150,6 +151,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     last_command: InputMark | None = None
     last_link: InputMark | None = None
     overtaken: tuple[int, int] | None = msgspec.field(default=None, name="_overtaken")
+    is_roster_whole: bool | None = msgspec.field(default=None, name="_is_roster_whole")
 
     @property
     def inputs(self) -> InputPositions:
@@ -223,6 +225,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         last_command=positions.last_command,
         last_link=positions.last_link,
         overtaken=positions.overtaken,
+        is_roster_whole=True,
     )
     return Change(POSITION_KEY, encode_entry(position))
 
@@ -259,6 +262,11 @@ def saved_position(raw: bytes) -> SavedPosition:
     position = _decode(_Position, POSITION_KEY, raw)
     progress = position.commands + position.links, position.decided, dirty_range(raw).start
     return SavedPosition(position.sequence, position.now, progress, position.inputs)
+
+
+def keeps_roster(raw: bytes) -> bool:
+    """Whether the engine that wrote a position entry writes the roster's events. Raises `UnreadableState`."""
+    return _decode(_Position, POSITION_KEY, raw).is_roster_whole is not None
 
 
 def origin_in(raw: bytes) -> Origin | None:
