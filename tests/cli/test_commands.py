@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
 from tidelog.demo import hashing
+from tidelog.log.postgres.log import PostgresLog
 
 READING = [
     ["retention"],
@@ -131,6 +132,35 @@ def test_a_missing_installation_is_reported_and_not_created(embedded: Installati
         assert str(embedded.folder) in result.stderr
         assert "tidelog init" in result.stderr
     assert [path.name for path in embedded.folder.iterdir()] == ["shop.py"]
+
+
+def test_no_command_opens_the_log_twice_at_once(
+    running: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A role may have a low limit of connections."""
+    cancelled = running.run("enqueue", "w", "--queue", "q").stdout.strip()
+    assert running.run("cancel", cancelled).exit_code == 0
+    open_log, close = PostgresLog.open, PostgresLog.close
+    opened, counts = set(), []
+
+    async def counted_open(*args, **options):
+        opened.add(log := await open_log(*args, **options))
+        counts.append(len(opened))
+        return log
+
+    async def counted_close(log):
+        opened.discard(log)
+        await close(log)
+
+    monkeypatch.setattr(PostgresLog, "open", counted_open)
+    monkeypatch.setattr(PostgresLog, "close", counted_close)
+    explained = [["cancel", cancelled], ["resume", cancelled], ["requeue", cancelled, "--from-step", "a"]]
+    most = {}
+    for arguments in [*READING, ["repeat-lost"], ["pause", "q"], ["resume", "q"], *explained]:
+        counts.clear()
+        running.run(*arguments)
+        most[" ".join(arguments)] = max(counts, default=0)
+    assert most == dict.fromkeys(most, 1)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidelog.admin.doctor.checks import CHECKS
-from tidelog.cli.common import open_tables, read_settings
+from tidelog.cli.common import lazy_log, open_tables, read_settings
 from tidelog.cli.console import print_json, print_line, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
@@ -121,13 +121,16 @@ async def workers(as_json: JsonOption = False) -> None:
 
     async def read_active() -> ActiveWorkers:
         try:
-            async with open_log(settings) as log:
-                return await all_active_workers(log, settings.topics)
+            return await all_active_workers(await log.get(), settings.topics)
         except TidelogError:  # `open_tables` prints that the log cannot be read
             return NO_WORKERS
 
     settings = read_settings()
-    async with meanwhile(read_active()) as reading, open_tables(settings) as projection:
+    async with (
+        lazy_log(settings) as log,
+        meanwhile(read_active()) as reading,
+        open_tables(settings, log=log) as projection,
+    ):
         active, now = await reading, wall_clock()
         found = active.join(await projection.workers(), now)
     if as_json:

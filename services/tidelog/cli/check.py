@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.common import open_tables
+from tidelog.cli.common import lazy_log, open_tables
 from tidelog.cli.console import print_json, print_line
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption, duration_option
-from tidelog.runtime.connections import open_log
 from tidelog_events.spellings import NotUtf8, decode_text
 
 if TYPE_CHECKING:
@@ -71,13 +70,13 @@ async def check(
             jobs = _read_shapes(against)
         else:
             settings = app.settings
-            projection = await stack.enter_async_context(open_tables(settings))
-            log = await stack.enter_async_context(open_log(settings))
+            log = await stack.enter_async_context(lazy_log(settings))
+            projection = await stack.enter_async_context(open_tables(settings, log=log))
             codec = await stack.enter_async_context(open_codec(app.encryption, settings))
             process = ReplayProcess(target, replay_timeout, with_lifespan=lifespan)
             stack.push_async_callback(process.aclose)
             jobs = CheckTarget(
-                log,
+                await log.get(),
                 settings.topics,
                 projection,
                 codec,

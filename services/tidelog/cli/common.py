@@ -39,13 +39,18 @@ def without_password(address: str) -> str:
     return shown(address)
 
 
+def lazy_log(settings: Settings) -> Lazy[Log]:
+    """The log for a command that reads the tables too. Use it in `async with`, and pass it to their door."""
+    return Lazy(partial(open_log, settings))
+
+
 @asynccontextmanager
 async def open_reads(
     settings: Settings, log: Lazy[Log] | None = None, *, retries: bool = True
 ) -> AsyncIterator[Reads[Projection]]:
     """The door through which commands read the tables. It connects to the log when a read needs that.
 
-    A command that reads the log too passes it, and so needs only one connection. This closes it.
+    A command that reads the log too passes its `lazy_log`, and so connects to the log only once.
     """
     from tidelog.client.freshness import Freshness
     from tidelog.client.lazy_projection import LazyProjection
@@ -54,11 +59,12 @@ async def open_reads(
 
     connect = partial(Projection.connect, settings.postgres)
     postgres = LazyProjection(connect if retries else partial(connect, retry_seconds=0))
-    log = log or Lazy(partial(open_log, settings))
-    catch_up = Freshness(postgres.open, log.get, settings.topics, settings.outboxes)
     async with AsyncExitStack() as stack:
-        for part in (postgres, log, catch_up):
-            stack.push_async_callback(part.close)
+        stack.push_async_callback(postgres.close)
+        if log is None:
+            log = await stack.enter_async_context(lazy_log(settings))
+        catch_up = Freshness(postgres.open, log.get, settings.topics, settings.outboxes)
+        stack.push_async_callback(catch_up.close)
         yield Reads(postgres.open, catch_up)
 
 
@@ -67,6 +73,7 @@ async def open_tables(
     settings: Settings,
     about: Subject = None,
     *,
+    log: Lazy[Log] | None = None,
     with_subject: Callable[[Projection], Awaitable[object]] | None = None,
     retries: bool = True,
 ) -> AsyncIterator[Projection]:
@@ -74,7 +81,7 @@ async def open_tables(
 
     After two seconds, or without the log, it prints that the result may be outdated. But if the tables then
     lack the command's subject, it waits or raises, as `Reads.find` does. `with_subject` looks that subject
-    up, unless it is the job that the command is `about`.
+    up, unless it is the job that the command is `about`. `log` is as in `open_reads`.
     """
     from tidelog.client.errors import ProjectionBehind
     from tidelog.client.freshness import Writes
@@ -83,7 +90,7 @@ async def open_tables(
 
     if about is not None and "/" in about:
         with_subject = partial(_job_or_archived, job_id=JobId(about))
-    async with open_reads(settings, retries=retries) as reads:
+    async with open_reads(settings, log, retries=retries) as reads:
         projection = await reads.showing(Writes.NONE)
         try:
             await reads.showing(Writes.ALL_DECIDED, about, lag.FRESH_SECONDS)

@@ -1,12 +1,11 @@
 """Commands about one job: `job`, `batch`, `history` and `why`."""
 
 from collections.abc import Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidelog.cli.common import open_reads, open_tables, read_settings
+from tidelog.cli.common import lazy_log, open_reads, open_tables, read_settings
 from tidelog.cli.console import (
     console,
     format_time,
@@ -149,17 +148,16 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     from tidelog.client.reading import tables_to_explain
     from tidelog.explain.why import ReasonCode
     from tidelog.explain.why.asking import ask_why_and_timeline
-    from tidelog.util.lazy import Lazy
     from tidelog.util.together import meanwhile
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
-    lazy_log = Lazy(partial(open_log, settings))
     async with (
-        open_reads(settings, lazy_log) as reads,
+        lazy_log(settings) as lazy,
+        open_reads(settings, lazy) as reads,
         meanwhile(tables_to_explain(reads, valid_id)) as opening,
     ):
-        log = await lazy_log.get()
+        log = await lazy.get()
         projection, behind = await opening
         answer, timeline = await ask_why_and_timeline(
             log, settings.topics, projection, valid_id, behind=behind

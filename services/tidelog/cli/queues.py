@@ -134,7 +134,8 @@ async def pause(
         else:
             await client.pause_queue(target, duration=duration, actor=actor, timeout=timeout)
             print_result("Ok", {"queue": target}, as_json=as_json)
-            await check_queue(settings, target)
+    if "/" not in target:
+        await check_queue(settings, target)
 
 
 async def resume(
@@ -143,21 +144,21 @@ async def resume(
     """Resume a paused queue or job."""
     from tidelog.client.errors import NotPaused
 
-    async with open_client(settings := read_settings()) as client:
-        if "/" in target:
-            try:
-                await client.resume_job(target, actor=actor, timeout=timeout)
-            except NotPaused as refusal:
-                if await current_state(settings, target) is None:
-                    raise
-                print_result(
-                    refusal.result.value, {"job_id": target, "message": str(refusal)}, as_json=as_json
-                )
-            else:
-                print_result("Resumed", {"job_id": target}, as_json=as_json)
-        else:
+    settings = read_settings()
+    if "/" not in target:
+        async with open_client(settings) as client:
             await client.resume_queue(target, actor=actor, timeout=timeout)
-            print_result("Ok", {"queue": target}, as_json=as_json)
+        print_result("Ok", {"queue": target}, as_json=as_json)
+        return
+    try:
+        async with open_client(settings) as client:
+            await client.resume_job(target, actor=actor, timeout=timeout)
+    except NotPaused as refusal:
+        if await current_state(settings, target) is None:
+            raise
+        print_result(refusal.result.value, {"job_id": target, "message": str(refusal)}, as_json=as_json)
+    else:
+        print_result("Resumed", {"job_id": target}, as_json=as_json)
 
 
 async def limit(

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from tidelog.cli.common import open_tables, read_settings
+from tidelog.cli.common import lazy_log, open_tables, read_settings
 from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import ActorOption, TimeoutOption
@@ -138,8 +138,8 @@ async def repeat_lost(timeout: TimeoutOption = 10.0) -> None:
     from tidelog.admin.move.repeat import repeat_saved
 
     settings = read_settings()
-    async with open_log(settings) as log, open_tables(settings) as projection:
-        results = repeat_saved(log, settings.topics, projection, timeout)
+    async with lazy_log(settings) as log, open_tables(settings, log=log) as projection:
+        results = repeat_saved(await log.get(), settings.topics, projection, timeout)
         await _report(results, "lost_changes", "Repeated {}.", "command")
 
 

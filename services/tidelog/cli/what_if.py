@@ -4,12 +4,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.common import open_tables, read_settings
+from tidelog.cli.common import lazy_log, open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_line, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption, parse_queue, parse_time
 from tidelog.cli.progress import ProgressBar
-from tidelog.runtime.connections import open_log
 from tidelog.util.formatting import plural, seconds
 
 if TYPE_CHECKING:
@@ -78,7 +77,8 @@ async def what_if(
     except BadQuestion as error:
         raise UsageError(str(error)) from None
     settings = read_settings()
-    async with open_tables(settings, name) as projection, open_log(settings) as log:
+    async with lazy_log(settings) as lazy, open_tables(settings, name, log=lazy) as projection:
+        log = await lazy.get()
         try:
             with ProgressBar("") as bar:
                 found = await answer.what_if(log, settings.topics, projection, question, progress=bar.show)
