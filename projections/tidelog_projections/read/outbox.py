@@ -18,12 +18,12 @@ WHERE t.name = $1 AND t.retention_ms IS NULL
 """
 
 
-async def newest_waiting(connection: Connection, commands: str, up_to: int = 2**63 - 1) -> int | None:
-    """The highest id of an enqueue that waits to be forwarded to the topic `commands`.
+async def has_readable_outbox(connection: Connection) -> bool:
+    """Whether the database has the tables of an outbox, and this role may read them."""
+    return bool(await connection.fetchval(_IS_READABLE))
 
-    None if none does, or the database has no outbox that this role may read.
-    """
-    if not await connection.fetchval(_IS_READABLE):
-        return None
+
+async def newest_waiting(connection: Connection, commands: str, up_to: int = 2**63 - 1) -> int | None:
+    """The highest id of an enqueue that waits to be forwarded to the topic `commands`. None if none does."""
     newest: int | None = await connection.fetchval(_NEWEST, commands, up_to)
     return newest

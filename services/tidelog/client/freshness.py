@@ -33,7 +33,7 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_postgres.address import shown
 from tidelog_postgres.errors import ProjectionUnavailable
-from tidelog_projections.read.outbox import newest_waiting
+from tidelog_projections.read.outbox import has_readable_outbox, newest_waiting
 
 if TYPE_CHECKING:
     from tidelog.client.sending.exchange import Exchange
@@ -187,30 +187,39 @@ class Freshness:
 
     # --- From the outboxes to the log
 
-    async def forwarded(self, since: float, timeout: float) -> None:
-        """Wait until the log has the enqueues that were committed to the outboxes at the time `since`."""
-        if self._outboxes:
-            try:
-                async with asyncio.timeout(timeout):
-                    await _outlast(self._forwardings, Partition(0), since)
-            except TimeoutError as error:
-                raise OutboxBehind(list(map(shown, self._outboxes)), timeout) from error
+    async def forwarded(self, since: float, timeout: float) -> bool:
+        """Wait until the log has the enqueues that were committed to the outboxes at the time `since`.
+
+        It skips an outbox that does not exist, or that this role may not read, and then returns False.
+        """
+        if not self._outboxes:
+            return True
+        try:
+            async with asyncio.timeout(timeout):
+                skipped = await _outlast(self._forwardings, Partition(0), since)
+        except TimeoutError as error:
+            raise OutboxBehind(list(map(shown, self._outboxes)), timeout) from error
+        return skipped == 0
 
     async def _await_forwarding(self, _: Partition) -> int:
+        """Returns the number of skipped outboxes."""
         async with asyncio.timeout(DEFAULT_TIMEOUT):
-            await gather(map(self._await_outbox, self._outboxes))
-        return 0
+            are_read = await gather(map(self._await_outbox, self._outboxes))
+        return are_read.count(False)
 
-    async def _await_outbox(self, address: str) -> None:
+    async def _await_outbox(self, address: str) -> bool:
         async with AsyncExitStack() as stack:
             database = await self._open_tables()
             if database.address != shown(address):  # web processes would multiply a lasting connection
                 database = await stack.enter_async_context(await _connect_to_outbox(address))
+            if not await database.read(has_readable_outbox):
+                return False
             pauses = Backoff(0.005, _REPLY_SECONDS)
             newest = await database.read(newest_waiting, self._topics.commands)
             while newest is not None:
                 await asyncio.sleep(pauses.take())
                 newest = await database.read(newest_waiting, self._topics.commands, newest)
+        return True
 
     # --- From accepted to decided
 
@@ -350,12 +359,11 @@ async def _await_engines(
     await _all(list(map(wait, partitions)))
 
 
-async def _outlast(waits: LogEnds, partition: Partition, since: float) -> None:
+async def _outlast(waits: LogEnds, partition: Partition, since: float) -> int:
     """Join a shared wait. It gives up in time, since its callers may have left, so start it again then."""
     while True:
         with suppress(TimeoutError, EngineBehind):
-            await waits.end(partition, since)
-            return
+            return (await waits.end(partition, since)).offset
 
 
 async def _all(waits: Sequence[Coroutine[Any, Any, object]]) -> None:

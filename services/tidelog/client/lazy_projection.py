@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from tidelog.client.errors import ClientClosed, NoProjection
 from tidelog.client.waiting import keep_on, run_on
+from tidelog.util.lazy import Lazy
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
@@ -28,35 +29,29 @@ class LazyProjection:
     ) -> None:
         self._loop = loop
         self._opener = opener
-        self._opening = asyncio.Lock()
-        self._projection: Projection | None = None
+        self._connection = Lazy["Projection"](self._connect)
         self._is_closed = False
 
     async def open(self) -> Projection:
         """Connect if necessary. Raises `NoProjection` or `ClientClosed`."""
-        return await (self._open() if self._loop is None else run_on(self._loop, self._open)())
+        get = self._connection.get
+        return await (get() if self._loop is None else run_on(self._loop, get)())
 
-    async def _open(self) -> Projection:
+    async def _connect(self) -> Projection:
         if self._opener is None:
             raise NoProjection(
                 "This client was opened without Postgres, so it cannot read jobs. Use App.client(), "
                 "or pass a projection to Client.open()."
             )
-        async with self._opening:  # concurrent first reads must open only one
-            if self._is_closed:
-                raise ClientClosed("The client was closed.")
-            if self._projection is None:
-                projection = await self._opener()
-                self._projection = projection if self._loop is None else keep_on(self._loop, projection)
-            return self._projection
+        if self._is_closed:
+            raise ClientClosed("The client was closed.")
+        projection = await self._opener()
+        return projection if self._loop is None else keep_on(self._loop, projection)
 
     async def close(self) -> None:
         """Close the connection. Later reads raise `ClientClosed`."""
         self._is_closed = True
-        async with self._opening:
-            projection, self._projection = self._projection, None
-        if projection is not None:
-            await projection.close()
+        await self._connection.close()
 
 
 @asynccontextmanager
