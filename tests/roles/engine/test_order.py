@@ -239,6 +239,24 @@ async def test_a_signal_that_waits_behind_an_open_transaction_is_not_too_late(wi
 
 
 @pytest.mark.parametrize("cluster", ["memory"], indirect=True)
+async def test_a_signal_is_not_too_late_behind_more_waiting_commands_than_fit_into_memory(
+    wide_house, monkeypatch
+):
+    house = wide_house
+    monkeypatch.setattr("tidelog.roles.engine.inputs._MAX_BYTES", 1_000)
+    async with serving(house, METERS):
+        await house.ask(enqueue("billing/a", signal={"key": "go", "timeout_seconds": 60}, command_id="a"))
+        await house.ask(enqueue("billing/late", expires_in=90, command_id="late"))
+        async with frozen_engine(house):
+            await house.send(enqueue("billing/keyed", command_id="keyed"))
+            await house.ask(enqueue(plain_id(1), payload="x" * 1_000, command_id="1"))
+            await house.send({"type": "signal", "queue": "billing", "key": "go", "command_id": "signal"})
+            house.clock.advance(120)
+            await house.until_step("cancelled billing/late", METERS)  # so the timers have fired
+        assert (await house.reply("signal"))["count"] == 1
+
+
+@pytest.mark.parametrize("cluster", ["memory"], indirect=True)
 async def test_a_signal_times_out_while_an_enqueue_waits_behind_an_open_transaction(wide_house):
     house = wide_house
     async with serving(house, METERS):

@@ -74,6 +74,7 @@ class Inputs:
     """Says which record is decided next. Its async methods raise `LogError`."""
 
     def __init__(self, log: Log, reader: Reader, commands: TopicPartition, links: TopicPartition) -> None:
+        self._log = log
         self._commands = _Input(reader, commands)
         self._links = _Input(reader, links)
         self._end_of_links = _Barrier(log, waiting=self._commands, awaited=self._links)
@@ -83,16 +84,12 @@ class Inputs:
         self._is_last_passed_done = False
         self._passed_outcomes: deque[int] = deque()  # the offsets of those with a waiting report or step
         self._last_passed_signal = -1  # the offset of the newest one with a waiting signal
+        self._unread_end = 0  # where `commands` ended when waiting commands last filled the memory
 
     @property
     def has_records(self) -> bool:
         """Whether any record is read and not decided."""
         return bool(self._commands.records or self._passed or self._links.records)
-
-    @property
-    def has_waiting_signal(self) -> bool:
-        """Whether a signal is among the commands that others may overtake."""
-        return bool(self._passed) and self._passed[0].offset <= self._last_passed_signal
 
     @property
     def _is_overdue(self) -> bool:
@@ -127,6 +124,15 @@ class Inputs:
         """Call this before a read."""
         self._commands.limit_memory()
         self._links.limit_memory()
+
+    async def may_have_waiting_signal(self) -> bool:
+        """Whether a signal is among the commands that others may overtake, or may be unread behind them."""
+        if self._passed:
+            if self._commands.size >= _MAX_BYTES:
+                self._unread_end = await self._log.end_offset(self._commands.tp, Isolation.UNCOMMITTED)
+            if self._passed[0].offset <= self._last_passed_signal:
+                return True
+        return self.next_offsets[0] < self._unread_end
 
     async def next_record(self) -> Record | None:
         """The record whose turn it is, if any. It stays so until `remove` or `must_wait`."""
