@@ -209,6 +209,7 @@ async def _inspect(connection: Connection, postgres: Postgres) -> Inspection:
                     return await read(other, server_time)
         return {}
 
+    # The three connections have about equally many round trips, counting those that open them.
     aside = {read: asyncio.create_task(read_aside(read)) for read in (_read_progress, _read_jobs)}
     try:
         version = await find_version(connection, PROJECTION)
@@ -258,6 +259,10 @@ async def _read_queues(connection: Connection, server_time: Instant) -> dict[str
         "recent": tuple(recent),
         "usual": tuple(usual),
         "failing": failing,
+        "broken_schedules": await broken(connection),
+        "skipping_schedules": await skipping(connection),
+        "ignoring_keys": await ignoring_keys(connection),
+        "unbuilt_indexes": await unbuilt_indexes(connection, PROJECTION),
     }
 
 
@@ -276,10 +281,6 @@ async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
         "rejects": rejects,
         "rejected_at": rejected_at,
         "newest_reject": newest_reject,
-        "broken_schedules": await broken(connection),
-        "skipping_schedules": await skipping(connection),
-        "ignoring_keys": await ignoring_keys(connection),
-        "unbuilt_indexes": await unbuilt_indexes(connection, PROJECTION),
         "positions": await queries.positions(connection),
     }
 

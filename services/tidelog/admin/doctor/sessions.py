@@ -15,6 +15,8 @@ from tidelog_projections.projection import Projection
 POSTGRES: Final = "postgres"
 _WAIT_SECONDS: Final = 3.0
 """Shorter waits for a lock are normal. Those behind a migration take up to 2 s."""
+_PAUSE_SECONDS: Final = _WAIT_SECONDS + 1.5
+"""How long to wait for the other checks. After `SMALL_POOL_IDLE_SECONDS`, it would have to reconnect."""
 _SNAPSHOT_SECONDS: Final = 3_600
 _SNAPSHOT_TRANSACTIONS: Final = 100_000
 _TIMEOUT_SECONDS: Final = 10.0
@@ -36,7 +38,7 @@ async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Find
                 problem = f"{holder} holds an old snapshot, so vacuum is {age:,} transactions behind"
                 findings.append(_warning(f"{tables.address}: {problem}", statement))
             findings += await check_connections(tables, time.monotonic() - began + 0.1)
-            await pause(others_ended, _WAIT_SECONDS + 2)  # a lock may stop the other checks themselves
+            await pause(others_ended, _PAUSE_SECONDS)  # a lock may stop the other checks themselves
             for holder, remedy, waited in await tables.read(holders.blockers, _WAIT_SECONDS):
                 problem = f"Tidelog has waited {seconds(waited)} for a lock of {holder}"
                 findings.append(_warning(f"{tables.address}: {problem}", remedy))
