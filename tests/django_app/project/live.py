@@ -63,7 +63,7 @@ class Running(TestCase):
                     gone = tasks.echo.enqueue("gone")
                     raise KeyError
                 result = tasks.echo.enqueue("kept")
-                with mock.patch.object(backend, "_read", side_effect=AssertionError("it would wait in vain")):
+                with mock.patch.object(backend, "read_task", side_effect=AssertionError("it waits in vain")):
                     assert tasks.echo.get_result(result.id) == result
             assert finished(result).return_value == [["kept"], {}]
             self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
