@@ -360,6 +360,7 @@ async def test_a_handler_finds_a_step_that_was_recorded_before_its_job_was_enque
 async def test_a_job_that_waits_in_an_outbox_is_not_missing(postgres_dsn):
     async with OneProcess(postgres_dsn) as site, site.engine(), site.projector():
         assert await site.client.get("default/missing") is None, "there is no outbox yet"
+        assert not await site.client.reads.await_all_writes(None, BOUND), "Django must learn of that"
         await (await Outbox.open(postgres_dsn, site.topics.commands, create=True)).close()
         [(job_id,)] = await site.sql("SELECT tidelog.enqueue('greet')")
         with impatient_operators(), pytest.raises(ProjectionBehind, match=r"outbox .* was not forwarded"):
@@ -368,6 +369,7 @@ async def test_a_job_that_waits_in_an_outbox_is_not_missing(postgres_dsn):
         async with at_work(Relay(site.log, site.topics, postgres_dsn)):
             assert await finding
             assert await site.client.get("default/missing") is None
+            assert await site.client.reads.await_all_writes(None, BOUND)
 
 
 async def test_a_job_whose_engine_still_asks_for_its_parent_is_not_missing(log_address, postgres_dsn):
