@@ -17,6 +17,8 @@ of them scans the jobs, and lists have no payloads and outputs.
 | `queues.loads` | queues, and whether workers keep up |
 | `schedules.page`, `.schedule`, `.schedule_skips` | schedules with their last runs |
 | `workers.workers` | who runs jobs, and how many |
+| `roster.live_workers` | who serves each queue |
+| `job_types.job_types` | what applications have declared about their job types |
 | `statistics.activity` | what happened by time, queue and job type, for charts |
 | `audit.page` | who changed what |
 | `search.search` | jobs, queues, job types and schedules by name |

@@ -13,7 +13,7 @@ import asyncpg
 
 from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
-from tidelog_events.transitions import KeyEvent, QueueEvent, ScheduleEvent, Transition
+from tidelog_events.transitions import KeyEvent, QueueEvent, RosterEvent, ScheduleEvent, Transition
 from tidelog_postgres.connection import SCHEMA
 from tidelog_postgres.lookups import SETTINGS, joined
 from tidelog_postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
@@ -69,12 +69,15 @@ _LOCK_POSITION: Final = (
     f"SELECT {POSITION_COLUMNS}, updated_at FROM projection_position WHERE partition = $1 FOR UPDATE"
 )
 _INSERT_POSITION: Final = (
-    f"INSERT INTO projection_position ({POSITION_COLUMNS}) VALUES ($1, $2, $3, $4, $5, $6, $7)"
-    " ON CONFLICT (partition) DO "
+    f"INSERT INTO projection_position AS known ({POSITION_COLUMNS}, roster_sequence, roster_since)"
+    " VALUES ($1, $2, $3, $4, $5, $6, $7, $2, $8) ON CONFLICT (partition) DO "
 )
+# A projector that skips the events of the roster leaves `roster_sequence` behind. Only a reset repairs that.
 _PUT_POSITION: Final = (
     f"{_INSERT_POSITION} UPDATE SET sequence = excluded.sequence, next_offset = excluded.next_offset,"
     " unread = excluded.unread, last_offset = excluded.last_offset, last_digest = excluded.last_digest,"
+    " roster_sequence = CASE WHEN known.roster_sequence = known.sequence OR excluded.roster_since IS NOT NULL"
+    " THEN excluded.sequence ELSE -1 END, roster_since = coalesce(excluded.roster_since, known.roster_since),"
     " last_event_at = excluded.last_event_at, updated_at = now() RETURNING updated_at"
 )
 
@@ -203,16 +206,19 @@ class _BatchWriter:
             if new.position == start:
                 return start
             known = None if live is None else live.take(partition, (start, written_at))
+            reset_at = None
             for events in split_for_archive(new.events) if self.archive else [new.events]:
                 changes = await self._fold(events, known, written_at, history_table)
                 await self._archive_and_purge(changes)
                 is_complete = await write_changes(connection, changes)
+                if changes.roster.reset is not None:
+                    reset_at = changes.roster.reset.at
                 if live is not None and known is not None:
                     if not is_complete:
                         raise _RowChanged
                     live.update(known, changes)
             await self._insert_rejects(new.rejected)
-            written_at = await put_position(connection, new.position)
+            written_at = await put_position(connection, new.position, reset_at)
         if live is not None and known is not None:
             live.put(partition, (new.position, written_at), known)
         return new.position
@@ -237,6 +243,7 @@ class _BatchWriter:
             history_table,
         )
         changes.keys = await read_keys(self.connection, _of_type(events, KeyEvent))
+        await changes.roster.read(self.connection, _of_type(events, RosterEvent))
         for event in events:
             changes.add(event)
         return changes
@@ -271,13 +278,20 @@ async def _lock_position(connection: Connection, partition: Partition) -> tuple[
     """The position of a partition, and when it was written."""
     while (row := await connection.fetchrow(_LOCK_POSITION, partition)) is None:
         # A missing row cannot be locked. If two projectors insert it, one waits for the other.
-        await connection.execute(f"{_INSERT_POSITION} NOTHING", *position_row(ProjectionPosition(partition)))
+        await connection.execute(
+            f"{_INSERT_POSITION} NOTHING", *position_row(ProjectionPosition(partition)), None
+        )
     return read_position(row), row["updated_at"]
 
 
-async def put_position(connection: Connection, position: ProjectionPosition) -> Instant:
-    """Write the position of a partition, in the caller's transaction. Returns its `updated_at`."""
-    return cast("Instant", await connection.fetchval(_PUT_POSITION, *position_row(position)))
+async def put_position(
+    connection: Connection, position: ProjectionPosition, reset_at: Instant | None
+) -> Instant:
+    """Write the position of a partition, in the caller's transaction. Returns its `updated_at`.
+
+    `reset_at` is the time of the roster, if the transaction has replaced it.
+    """
+    return cast("Instant", await connection.fetchval(_PUT_POSITION, *position_row(position), reset_at))
 
 
 def _of_type(events: list[Transition], base: type[TransitionT]) -> list[TransitionT]:
@@ -306,6 +320,7 @@ async def write_changes(connection: Connection, changes: Changes) -> bool:
         await connection.execute(DELETE_EMPTY, [row[0] for row in workflows])
     await execute_rows(connection, ADD_ACTIVITY, changes.activity.rows())
     await write_keys(connection, changes.keys)
+    await changes.roster.write(connection)
     await write_schedules(connection, changes.schedules)
     await execute_rows(connection, _INSERT_AUDIT, changes.audit)
     return is_complete

@@ -30,9 +30,13 @@ def _delete(table: str, condition: str) -> str:
     return f"DELETE FROM {table} WHERE ctid = ANY(ARRAY({rows})) AND ({condition}) IS TRUE"
 
 
-_SILENT: Final = f"SELECT worker_id FROM workers WHERE last_seen < $1 AND leases = 0 LIMIT {_SLICE_ROWS}"
+_SILENT: Final = f"""
+SELECT worker_id FROM worker_shares GROUP BY worker_id
+HAVING max(last_seen) < $1 AND sum(leases) = 0 LIMIT {_SLICE_ROWS}
+"""
 _KEPT: Final = {
     f"DELETE FROM worker_shares WHERE worker_id = ANY(ARRAY({_SILENT})) AND last_seen < $1": 7 * _DAY,
+    _delete("roster", "left_at < $1"): 7 * _DAY,
     _delete("failure_groups", "last_at < $1 AND retrying + dead_lettered + quarantined = 0"): 14 * _DAY,
     _delete("idempotency_keys", "used_at < $1"): _DAY,
     _delete("queue_activity", "window_start < $1"): statistics.HOURS_KEPT,

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from tidelog_events.record import JobRecord
     from tidelog_events.schedule_record import ScheduleRecord
     from tidelog_events.steps import StepRecord
+    from tidelog_events.transitions import RosterEvent
     from tidelog_postgres.connection import Connection, Postgres
     from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 
@@ -155,6 +156,7 @@ class Rebuild:
         jobs: Iterable[RestoredJob],
         position: ProjectionPosition,
         keys: Iterable[KeyControls] = (),
+        roster: Iterable[RosterEvent] = (),
     ) -> None:
         """Write the state of one partition, and the position at which its transitions begin.
 
@@ -164,12 +166,17 @@ class Rebuild:
             jobs: all its jobs.
             position: before the first transition that the log still has.
             keys: the controls of its concurrency keys.
+            roster: the events with which its engine would answer `publish_roster`.
         """
         if position.sequence >= 0:
             self._last_deleted[position.partition] = position.sequence
         changes = Changes({}, {settings.queue: settings for settings in queues})
         for schedule in schedules:
             changes.schedules.put(schedule)
+        if position.sequence >= 0:  # otherwise the events have all of it, with the right times
+            for event in roster:
+                changes.roster.add(event)
+        reset = changes.roster.reset
         await self._write(changes)
         for some_keys in batched(keys, _ROWS_AT_ONCE, strict=False):
             changes = Changes({})
@@ -185,7 +192,7 @@ class Rebuild:
             await self._write(changes)
         async with _fenced(self._connection, self._lock):
             await begin(self._connection, NEW_SCHEMA)
-            await put_position(self._connection, position)
+            await put_position(self._connection, position, None if reset is None else reset.at)
 
     async def apply(self, batch: EventBatch) -> ProjectionPosition:
         """Write a batch of transitions, as `Projection.apply` does."""

@@ -10,7 +10,7 @@ from scripts.docs_site.shared import in_code_font
 
 _SCHEMA: Final = Path(__file__).parents[2] / "projections" / "tidelog_projections" / "schema"
 _LOG_FUNCTIONS: Final = Path(__file__).parents[2] / "services/tidelog/log/postgres/schema/functions.sql"
-_INTERNAL: Final = {"worker_shares", "step_notes", "job_values", "earlier_queue_stats"}
+_INTERNAL: Final = {"worker_shares", "roster", "step_notes", "job_values", "earlier_queue_stats"}
 """Tables that are read through a view."""
 _MANY_COLUMNS: Final = 10
 """A table that has so many columns in common with an earlier one lists only its differences."""
@@ -134,6 +134,8 @@ def _view(name: str, comment: str, body: str, known: Mapping[str, Relation]) -> 
     names = [column["plain"] or column["named"] for column in selected if column is not None]
     source = known[body.partition("UNION ALL")[0].rpartition("FROM ")[2].split()[0]]
     taken = {column.name: column for column in source.columns}
+    if name == "workers":  # it has a second source
+        taken |= {each.name: each for each in known["roster"].columns if each.name not in taken}
     columns = tuple(taken.get(name) or _computed(name, body) for name in names)
     return Relation(name, comment, columns, (names[0],) if "GROUP BY" in body else source.key)
 

@@ -9,7 +9,7 @@ import asyncpg
 _TABLES = (
     *("jobs", "job_transitions", "job_tags", "job_dependencies", "queues", "queue_depths", "queue_activity"),
     *("job_counts", "job_steps", "step_notes", "failure_groups", "workflow_shares"),
-    *("schedules", "schedule_skips", "audit", "worker_shares", "jobs_archive"),
+    *("schedules", "schedule_skips", "audit", "worker_shares", "roster", "job_types", "jobs_archive"),
 )
 _ALL_ROWS = {table: f"SELECT t::text AS row FROM {table} t ORDER BY 1" for table in _TABLES} | {  # noqa: S608
     "projection_position": "SELECT (partition, sequence, next_offset, unread)::text AS row"

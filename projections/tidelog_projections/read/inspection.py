@@ -25,6 +25,7 @@ from tidelog_projections.read.following import hides_values, unwritten
 from tidelog_projections.read.jobs import MAX_COUNTED
 from tidelog_projections.read.order import StoppedKey, stopped_keys
 from tidelog_projections.read.queues import LateJob, QueueLoad, ignoring_keys, late_jobs, listed, loads_of
+from tidelog_projections.read.roster import Roster, live_workers
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.installation import acknowledged_until
 from tidelog_projections.tables.position import ProjectionPosition
@@ -110,6 +111,7 @@ class Inspection:
         saved_losses: what the log has lost, as far as the role may read it.
         acknowledged_until: the time of the newest loss that an operator has acknowledged.
         queues: all queues that have jobs or settings, or had jobs in the last ten minutes.
+        roster: the live workers. None if the role may not read them.
         late: by queue, its `late_jobs`.
         recent: what happened in the last ten minutes, by queue and job type.
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
@@ -142,6 +144,7 @@ class Inspection:
     saved_losses: tuple[SavedLoss, ...] = ()
     acknowledged_until: Instant | None = None
     queues: tuple[QueueLoad, ...] = ()
+    roster: Roster | None = None
     late: dict[QueueName, list[LateJob]] = field(default_factory=dict)
     recent: tuple[Activity, ...] = ()
     usual: tuple[Activity, ...] = ()
@@ -255,6 +258,7 @@ async def _read_queues(connection: Connection, server_time: Instant) -> dict[str
         failing = await frequent_reasons(connection, Instant(server_time - RECENT_SECONDS * SECOND))
     return {
         "queues": queues,
+        "roster": await live_workers(connection),
         "late": await late_jobs(connection, late, server_time) if late else {},
         "recent": tuple(recent),
         "usual": tuple(usual),

@@ -1,7 +1,7 @@
 -- The current functions, views and triggers of the projection. The numbered files create its tables.
 --
 --   1. Statistics   `queue_activity` has histograms, and the view `queue_stats` shows their percentiles.
---   2. Workers      The view `workers` adds up the rows that each partition has in `worker_shares`.
+--   2. Workers      The view `workers` adds up the rows that each partition has in `worker_shares` and `roster`.
 --   3. History      The view `job_transitions` shows the transitions in the row of a job, and all others.
 --   4. Data keys    Triggers merge the rows of backups, in any order, without bringing back an erased key.
 --
@@ -75,8 +75,9 @@ FROM earlier_queue_stats;
 
 -- ======== 2. Workers ================================================================================================
 
--- Every worker that got a job. `leases` is how many jobs it runs now, `last_seen` when it last got a job, or sent a
--- heartbeat or report that changed something. Workers that run nothing are deleted after 7 days.
+-- Every worker that has joined a partition or got a job. `leases` is how many jobs it runs now, `last_seen` when it last
+-- joined, left, got a job, or sent a heartbeat or report that changed something. `left_at` and `left_because` are null
+-- while it serves a queue. A worker that runs nothing is deleted 7 days after it has left.
 CREATE OR REPLACE VIEW workers AS
 SELECT
     worker_id,
@@ -86,8 +87,24 @@ SELECT
     sum(succeeded)::bigint AS succeeded,
     sum(failed)::bigint AS failed,
     sum(expired)::bigint AS expired,
-    max(lease_expiry) FILTER (WHERE leases > 0) AS lease_expiry -- null if it runs nothing
-FROM worker_shares
+    max(lease_expiry) FILTER (WHERE leases > 0) AS lease_expiry, -- null if it runs nothing
+    (array_agg(application ORDER BY joined_at DESC NULLS LAST))[1] AS application,
+    (array_agg(digest ORDER BY joined_at DESC NULLS LAST))[1] AS digest,
+    (array_agg(slots ORDER BY joined_at DESC NULLS LAST))[1] AS slots,
+    ARRAY(SELECT unnest(queues) FROM roster r WHERE r.worker_id = parts.worker_id AND r.left_at IS NULL ORDER BY 1) AS queues,
+    (SELECT coalesce(json_agg(rest), '[]') FROM roster r, json_array_elements(rests) AS rest WHERE r.worker_id = parts.worker_id) AS rests,
+    (array_agg(left_at ORDER BY left_at DESC) FILTER (WHERE joined_at IS NOT NULL))[1] AS left_at,
+    (array_agg(left_because ORDER BY left_at DESC) FILTER (WHERE joined_at IS NOT NULL))[1] AS left_because
+FROM (
+        SELECT worker_id, first_seen, last_seen, leases, succeeded, failed, expired, lease_expiry, NULL::text AS application,
+            NULL::text AS digest, NULL::bigint AS slots, NULL::timestamptz AS joined_at, NULL::timestamptz AS left_at,
+            NULL::text AS left_because
+        FROM worker_shares
+        UNION ALL
+        SELECT worker_id, first_joined_at, coalesce(left_at, joined_at), 0, 0::bigint, 0::bigint, 0::bigint, NULL::timestamptz,
+            application, digest, slots, joined_at, left_at, left_because
+        FROM roster
+) AS parts
 GROUP BY worker_id;
 
 -- ======== 3. History ================================================================================================

@@ -63,6 +63,7 @@ from tidelog_events.transitions import (
     Requeued,
     Rescheduled,
     RetryScheduled,
+    RosterEvent,
     ScheduleEvent,
     Succeeded,
     Transition,
@@ -74,6 +75,7 @@ from tidelog_projections.tables.failures import FailureChanges, JobFailure
 from tidelog_projections.tables.history import STORED_TRANSITIONS, FirstTransitions, History
 from tidelog_projections.tables.job_steps import JobStepChanges
 from tidelog_projections.tables.key_controls import KeyRows
+from tidelog_projections.tables.roster import RosterChanges
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
 from tidelog_projections.tables.step_notes import StepNoteChanges
@@ -267,6 +269,7 @@ class Changes:
         self.job_steps = JobStepChanges()
         self.step_notes = StepNoteChanges()
         self.workers = WorkerChanges()
+        self.roster = RosterChanges()
         self.workflows = WorkflowChanges()
         self.activity = ActivityChanges(
             _began(jobs) if due_or_leased_at is None else due_or_leased_at, names, now
@@ -295,6 +298,8 @@ class Changes:
             self.keys.setdefault((event.queue, event.concurrency_key), KeyControls.before(event)).apply(event)
             if event.queue != ALL_QUEUES:
                 self.partition_of[event.queue] = event.partition
+        elif isinstance(event, RosterEvent):
+            self.roster.add(event)
         if event.AUDIT is not None and not _is_automatic(event):
             self._add_audit(event, event.AUDIT)
 

@@ -1,7 +1,7 @@
 """Counts events for the view `workers` (docs/postgres.md), in the table behind it."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct, structs
@@ -95,12 +95,15 @@ class WorkerRow:
     """A row of the view `workers` (docs/postgres.md).
 
     Attributes:
-        first_seen, last_seen: when it first and last got a job, or sent a heartbeat or report that changed
-            something.
+        first_seen, last_seen: when it first and last joined, left, got a job, or sent a heartbeat or report
+            that changed something.
         leases: jobs that it runs now.
         succeeded, failed: attempts that it reported. Unroutable ones count as failed.
         expired: attempts whose lease expired.
         lease_expiry: when other workers can get its jobs, if it renews no lease. None if it runs nothing.
+        application: `app NAME`, or `app` if its application has no name. None if it has not said so.
+        digest: workers with the same digest declare the same job types, limits and schedules.
+        left_at, left_because: when it left its last partition, and why: `Stopped`, `Died` or `Silent`.
     """
 
     worker_id: WorkerId
@@ -111,6 +114,10 @@ class WorkerRow:
     failed: int
     expired: int
     lease_expiry: Instant | None
+    application: str | None = None
+    digest: str | None = None
+    left_at: Instant | None = None
+    left_because: str | None = None
 
 
 _COLUMNS: Final = (
@@ -150,10 +157,7 @@ WHERE first_seen IS NOT NULL
 """
 """Adds the rows of `WorkerChanges` to `worker_shares` of the schema in the search path."""
 
-_READ: Final = (
-    "SELECT worker_id, first_seen, last_seen, leases, succeeded, failed, expired, lease_expiry"
-    " FROM tidelog.workers"
-)
+_READ: Final = f"SELECT {', '.join(field.name for field in fields(WorkerRow))} FROM tidelog.workers"
 
 
 async def workers(connection: Connection) -> list[WorkerRow]:
