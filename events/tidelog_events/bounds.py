@@ -66,6 +66,9 @@ MAX_PRIORITY = 4
 MAX_CONTROL_KEY_CHARS = 255
 """The length of unique keys, concurrency keys and the keys of signals."""
 MAX_QUEUE_CHARS = 100
+MAX_DATA_KEY_CHARS = 200
+MAX_SCHEMA_BYTES = 100_000
+"""The JSON Schema of a job type's arguments, or of its result."""
 MAX_KEY_CHARS = 100
 MAX_SCHEDULED_KEY_CHARS = 255
 """The length of the keys of jobs that schedules create."""

@@ -253,11 +253,11 @@ def _printable(value: str) -> str:
     return value
 
 
-_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def _without_control_characters(value: str) -> str:
-    if not value.isprintable() and _CONTROL_CHARACTER.search(value) is not None:
+    if not value.isprintable() and CONTROL_CHARACTER.search(value) is not None:
         raise InvalidValue("must not contain control characters")
     return value
 
@@ -308,12 +308,12 @@ TruncatedText = Annotated[str, text().then(bounds.cut_text)]
 JsonField = Annotated[JsonBytes, JSON]
 TIME = Field(_read_time, {"type": "string", "format": "date-time", "pattern": f"^{TIME_PATTERN}$"})
 TimeField = Annotated[Instant, TIME]
-TagsField = Annotated[
-    Tags,
+TAGS: Final = (
     list_of(_TAG)
     .then(_read_distinct_tags)
-    .described(f"A set in order of first appearance; at most {bounds.MAX_TAGS} distinct tags."),
-]
+    .described(f"A set in order of first appearance; at most {bounds.MAX_TAGS} distinct tags.")
+)
+TagsField = Annotated[Tags, TAGS]
 
 
 class DeclaredField(NamedTuple):

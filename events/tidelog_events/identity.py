@@ -31,6 +31,7 @@ NO_SEQUENCE = Sequence(-1)
 
 QUEUE_PATTERN = rf"[A-Za-z0-9._-]{{1,{MAX_QUEUE_CHARS}}}"
 _KEY_CHARS = r"[A-Za-z0-9._:@+=-]"
+NOT_IN_KEY: Final = re.compile(_KEY_CHARS.replace("[", "[^"))
 JOB_ID_PATTERN = rf"{QUEUE_PATTERN}/{_KEY_CHARS}{{1,{MAX_KEY_CHARS}}}"
 """Ids that a client may choose."""
 KNOWN_JOB_ID_PATTERN = rf"{QUEUE_PATTERN}/{_KEY_CHARS}{{1,{MAX_SCHEDULED_KEY_CHARS}}}"

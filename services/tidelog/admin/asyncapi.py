@@ -11,9 +11,10 @@ from inspect import getdoc
 from typing import Any, Final
 from zlib import crc32
 
-from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
 from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.handler.json_schemas import AsWorkersConvert, WithAliases
 from tidelog.log.topics import Topics
 from tidelog.values.envelope import KEY_ID
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -74,8 +75,8 @@ def asyncapi(
     ):
         schemas |= {f"{topic}.{name}": _adapt(each, topic) for name, each in document.pop("$defs").items()}
         schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
-    schemas |= _job_schemas([job for job in jobs if job.sink is None], _AsWorkersConvert(), "models")
-    schemas |= _job_schemas([job for job in jobs if job.sink is not None], _WithAliases(), "sinks")
+    schemas |= _job_schemas([job for job in jobs if job.sink is None], AsWorkersConvert(), "models")
+    schemas |= _job_schemas([job for job in jobs if job.sink is not None], WithAliases(), "sinks")
 
     commands = {
         kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
@@ -213,28 +214,6 @@ def _job_schemas(
         if is_closed and model.get("properties", {}).keys() - model.get("required", ()):
             model["properties"][UNSET_FIELDS] = _UNSET_FIELDS
     return schemas | {f"{namespace}.{name}": _adapt(model, namespace) for name, model in models.items()}
-
-
-class _WithAliases(GenerateJsonSchema):
-    """For job types with a sink, workers read and write aliases."""
-
-    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:  # noqa: ARG002
-        return {"description": "This type has no JSON Schema."}
-
-
-class _AsWorkersConvert(_WithAliases):
-    """Workers read aliases, but write them only for a model with `serialize_by_alias`."""
-
-    def generate_inner(self, schema: Any) -> JsonSchemaValue:
-        outer = self.by_alias
-        if schema["type"] in {"model", "dataclass", "typed-dict"}:
-            self.by_alias = self.mode == "validation" or schema.get("config", {}).get(
-                "serialize_by_alias", False
-            )
-        try:
-            return super().generate_inner(schema)
-        finally:
-            self.by_alias = outer
 
 
 def _adapt(schema: Any, namespace: str) -> Any:

@@ -1,7 +1,7 @@
 """The options that a job type gives to each of its jobs (docs/how-to/job-types.md)."""
 
-from collections.abc import Callable, Sequence
-from typing import Final, TypedDict
+from collections.abc import Mapping, Sequence
+from typing import Any, TypedDict
 
 from tidelog.client.building.debounce import Debounce, encoded_debounce
 from tidelog.client.building.job_options import PriorityName, TagLike, encoded_tags, priority_number
@@ -10,9 +10,15 @@ from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import InvalidCommand
 from tidelog.handler.signature import DefinitionError, HandlerSignature, InvalidArguments, PayloadUndecodable
 from tidelog.handler.templates import Template
-from tidelog_events.identity import DEFAULT_QUEUE
+from tidelog.handler.value_places import ValuePlace, text_at
+from tidelog_events.declarations import DeclaredDebounce, JobTypeDeclaration
+from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_options
+from tidelog_events.identity import DEFAULT_QUEUE, QueueName
+from tidelog_events.instants import from_seconds
 from tidelog_events.jsontext import NULL, Json
 from tidelog_events.retry import DEFAULT_RETRY
+from tidelog_events.template_values import UnfitArgument
+from tidelog_events.wire import Tags
 
 
 class TypeOptions(TypedDict, total=False):
@@ -30,13 +36,11 @@ class TypeOptions(TypedDict, total=False):
     tags: Sequence[TagLike]
 
 
-_KEYS: Final = ("key", "unique_key", "concurrency_key", "order_key", "data_key")
-
-
 class DeclaredOptions:
     """Derives `JobRequest.options` from a payload, so a job gets the same ones with and without its types.
 
     Attributes:
+        declaration: the queue and the options, as the log has them.
         constants: the options without templates.
 
     Raises:
@@ -44,47 +48,92 @@ class DeclaredOptions:
     """
 
     def __init__(self, wire_name: str, signature: HandlerSignature, given: TypeOptions) -> None:
+        self._wire_name = wire_name
         self._what = f"job {wire_name!r}"
         self._signature = signature
         self._defaults = {each.name: each.default for each in signature.parameters}
         self._templates: list[Template] = []
-        self._keys = {
-            name: self._template(text, name) for name in _KEYS if (text := given.get(name)) is not None
-        }
         self.constants: dict[str, Json] = {}
-        self._debounce: tuple[Template, dict[str, Json]] | None = None
         try:
-            if "priority" in given:
-                self.constants["priority"] = priority_number(given["priority"])
-            if continues := given.get("continue_on_failure"):
-                self.constants["continue_on_failure"] = continues
-            if (debounce := given.get("debounce")) is not None:
-                fields = encoded_debounce(debounce)
-                self._debounce = self._template(fields["key"], "key of the debounce"), fields
-            self._tags = [self._tag(tag) for tag in encoded_tags(given.get("tags", ()))]
-            example = self._options(lambda template: template.example)
-            NewJob(JobRequest(wire_name, NULL, DEFAULT_QUEUE, DEFAULT_RETRY, options=example))
+            declared = self._checked(given)
         except (InvalidCommand, TypeError) as error:
             reason = error.message if isinstance(error, InvalidCommand) else error
             raise DefinitionError(f"The options of {self._what} are wrong: {reason}.") from None
-        self._needs_arguments = any(template.has_arguments for template in self._templates)
+        names = dict.fromkeys(name for template in self._templates for name in template.names)
+        places = [ValuePlace(name, signature) for name in names]
+        self._needs_code = any(place.needs_code for place in places)
+        self.declaration = JobTypeDeclaration(
+            QueueName(given.get("queue", DEFAULT_QUEUE)),
+            values=tuple(place.value for place in places),
+            **declared,
+        )
 
     @property
     def has_templates(self) -> bool:
         """Whether it has keys, tags or a debounce."""
         return bool(self._templates)
 
+    def of_encoded(self, payload: bytes) -> dict[str, Json]:
+        """The options for a payload that the signature has written. Raises `InvalidArguments`."""
+        return self.of(payload) if self._needs_code else self._options(payload)
+
     def of(self, payload: bytes) -> dict[str, Json]:
-        """The options of the job with this payload. Raises `InvalidArguments`."""
+        """The options for any payload. A template needs it to fit the hints. Raises `InvalidArguments`."""
+        if not self.declaration.values:
+            return self._options(payload)
+        try:
+            arguments = self._signature.decode_arguments(payload)
+        except PayloadUndecodable as error:
+            raise InvalidArguments(f"The arguments of {self._what} are wrong: {error}") from None
+        return self.of_arguments(arguments)
+
+    def of_arguments(self, given: Mapping[str, object]) -> dict[str, Json]:
+        """The options for decoded arguments. Raises `InvalidArguments`."""
+        arguments = {**self._defaults, **given}
+        return self._options(lambda name: text_at(arguments, name.split("."), name))
+
+    def _options(self, payload: bytes | TextOf) -> dict[str, Json]:
         if not self._templates:
             return self.constants
-        arguments = self._defaults
-        if self._needs_arguments:
-            try:
-                arguments = arguments | self._signature.decode_arguments(payload)
-            except PayloadUndecodable as error:
-                raise InvalidArguments(f"The arguments of {self._what} are wrong: {error}") from None
-        return self._options(lambda template: template.render(arguments))
+        try:
+            return declared_options(self._wire_name, self.declaration, payload)
+        except UnfitArgument as error:
+            raise InvalidArguments(
+                f"The {error.option} of {self._what} needs {error.argument}, which {error.problem}."
+            ) from None
+
+    def _checked(self, given: TypeOptions) -> dict[str, Any]:
+        """The options as fields of the declaration, once a job with all of them has proved to be valid."""
+        if "priority" in given:
+            self.constants["priority"] = priority_number(given["priority"])
+        if continues := given.get("continue_on_failure"):
+            self.constants["continue_on_failure"] = continues
+        declared: dict[str, Any] = dict(self.constants)
+        example = dict(self.constants)
+        for name in KEY_OPTIONS:
+            if (text := given.get(name)) is not None:
+                template = self._template(text, name)
+                declared[name] = template.text
+                example[name] = template.example
+        debounce: dict[str, Any] = {}
+        if given.get("debounce") is not None:
+            debounce = encoded_debounce(given["debounce"])
+            example["debounce"] = debounce | {
+                "key": self._template(debounce["key"], "key of the debounce").example
+            }
+        tags = [self._tag(tag) for tag in encoded_tags(given.get("tags", ()))]
+        tags = [(key, template) for key, template in tags if template.text]
+        example["tags"] = [each.example if key is None else {key: each.example} for key, each in tags]
+        NewJob(JobRequest(self._wire_name, NULL, DEFAULT_QUEUE, DEFAULT_RETRY, options=example))
+        if tags:
+            declared["tags"] = Tags(each.text if key is None else (key, each.text) for key, each in tags)
+        if debounce:
+            quiet, at_most = (
+                from_seconds(debounce["quiet_seconds"]),
+                from_seconds(debounce["at_most_seconds"]),
+            )
+            declared["debounce"] = DeclaredDebounce(debounce["key"], quiet, at_most)
+        return declared
 
     def _template(self, text: object, option: str) -> Template:
         self._templates.append(Template(text, self._signature, f"{option} of {self._what}"))
@@ -98,15 +147,3 @@ class DeclaredOptions:
             raise InvalidCommand("tags", f"the tag {tag!r} must have one pair; put each into its own dict")
         [(key, value)] = tag.items()
         return key, self._template(value, f"tag {key!r}")
-
-    def _options(self, render: Callable[[Template], str | None]) -> dict[str, Json]:
-        options = dict(self.constants)
-        for name, template in self._keys.items():
-            if (text := render(template)) is not None:
-                options[name] = text
-        if self._debounce is not None and (text := render(self._debounce[0])) is not None:
-            options["debounce"] = self._debounce[1] | {"key": text}
-        if self._tags:
-            texts = [(key, render(template)) for key, template in self._tags]
-            options["tags"] = [text if key is None else {key: text} for key, text in texts if text]
-        return options

@@ -1,21 +1,19 @@
-"""`Template`: derives a key or a tag from the arguments of a job (docs/how-to/job-types.md#templates)."""
+"""Checks a template against the type hints of its job (docs/how-to/job-types.md#templates)."""
 
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
 from difflib import get_close_matches
-from string import Formatter
 from typing import Any, Final, TypeAlias
 
 from pydantic import PydanticUserError, TypeAdapter
-from pydantic_core import to_jsonable_python
 
-from tidelog.handler.signature import DefinitionError, HandlerSignature, InvalidArguments
+from tidelog.handler.signature import DefinitionError, HandlerSignature
+from tidelog_events.key_texts import parse_template
+from tidelog_events.template_values import FIT_VALUES
 
 JsonSchema: TypeAlias = Mapping[str, Any]
 
 _KEY_TYPES: Final = ("string", "integer", "boolean", "null")
 """Equal values of these types have equal texts. That does not hold for fractions and collections."""
-_ADVICE: Final = "Use a string, an integer, a UUID, an enum or a date"
 
 
 class Template:
@@ -26,6 +24,10 @@ class Template:
         signature: the arguments of the job.
         what: the option and its job, for error messages ("order_key of job 'book'").
 
+    Attributes:
+        names: the names in its braces.
+        example: its shortest text.
+
     Raises:
         DefinitionError: it is malformed, or names something that the job lacks or that cannot be in a key.
     """
@@ -33,68 +35,22 @@ class Template:
     def __init__(self, text: object, signature: HandlerSignature, what: str) -> None:
         if not isinstance(text, str):
             raise DefinitionError(f'The {what} is {text!r}; it must be a template, such as "{{customer}}".')
-        self._what = what
         try:
-            self._parts = list(_parse(text, signature))
+            literals, self.names = _parse(text, signature)
         except ValueError as error:
             raise DefinitionError(f"The {what} is {text!r}: {error}.") from None
-
-    @property
-    def has_arguments(self) -> bool:
-        """Whether its text depends on the job."""
-        return any(path for _, path in self._parts)
-
-    @property
-    def example(self) -> str:
-        """Its shortest text."""
-        return "".join(literal + ("x" if path else "") for literal, path in self._parts)
-
-    def render(self, arguments: Mapping[str, object]) -> str | None:
-        """The text for the arguments of a job. None if a value is None. Raises `InvalidArguments`."""
-        text = ""
-        for literal, path in self._parts:
-            text += literal
-            if path:
-                value = self._value_at(path, arguments)
-                if value is None:
-                    return None
-                text += value if type(value) is str else self._text_of(value, path)
-        return text
-
-    def _value_at(self, path: list[str], arguments: Mapping[str, object]) -> object:
-        value = arguments[path[0]]
-        try:
-            for name in path[1:]:
-                if value is not None:
-                    value = value[name] if isinstance(value, Mapping) else getattr(value, name)
-        except KeyError, AttributeError:
-            raise InvalidArguments(f"The {self._what} needs {'.'.join(path)}, which is missing.") from None
-        return value
-
-    def _text_of(self, value: object, path: list[str]) -> str:
-        if isinstance(value, datetime) and value.utcoffset() is not None:
-            value = value.astimezone(UTC)  # one instant has one key
-        plain = to_jsonable_python(value)
-        if not isinstance(plain, str | int):
-            kind = type(value).__name__
-            raise InvalidArguments(f"The {self._what} needs {'.'.join(path)}, which is a {kind}. {_ADVICE}.")
-        return plain if isinstance(plain, str) else str(plain).lower()
+        self.text = text
+        self.example = "x".join(literals)
 
 
-def _parse(text: str, signature: HandlerSignature) -> Iterator[tuple[str, list[str]]]:
-    """Each literal text, and the path of the value after it, which may be empty. Raises `ValueError`."""
+def _parse(text: str, signature: HandlerSignature) -> tuple[list[str], list[str]]:
+    """As `parse_template`, and the type hints must allow the names."""
     if text in signature.hints:
         raise ValueError(f'that is the same for all jobs. For the argument, write "{{{text}}}"')
-    path: list[str] = []
-    for literal, name, format_spec, conversion in Formatter().parse(text):
-        if format_spec or conversion:
-            raise ValueError("braces may hold only the name of an argument, and of its fields")
-        if path and not literal:
-            raise ValueError('put a separator between two values, or "1" and "23" would equal "12" and "3"')
-        path = [] if name is None else name.split(".")
-        if path:
-            _check_path(path, signature.hints)
-        yield literal, path
+    literals, names = parse_template(text)
+    for name in names:
+        _check_path(name.split("."), signature.hints)
+    return literals, names
 
 
 def _check_path(path: list[str], hints: Mapping[str, Any]) -> None:
@@ -113,7 +69,7 @@ def _check_path(path: list[str], hints: Mapping[str, Any]) -> None:
         if schema.get("writeOnly"):
             raise ValueError(f"{'.'.join(path)} is a secret, and keys and tags are never encrypted")
         if schema.get("type", "string") not in _KEY_TYPES:
-            raise ValueError(f"{'.'.join(path)} may be a JSON {schema['type']}. {_ADVICE}")
+            raise ValueError(f"{'.'.join(path)} may be a JSON {schema['type']}. {FIT_VALUES}")
 
 
 def _alternatives(schema: JsonSchema, root: JsonSchema) -> Iterator[JsonSchema]:

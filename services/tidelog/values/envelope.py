@@ -13,11 +13,11 @@ import msgspec
 
 from tidelog.values.errors import ValueUnreadable
 from tidelog.values.reference import Reference
+from tidelog_events.bounds import MAX_DATA_KEY_CHARS
 from tidelog_events.jsontext import JsonBytes
 
 KEY_BYTES: Final = 32
 KEY_ID: Final = re.compile(r"[A-Za-z0-9._:@+=-]{1,64}")
-MAX_DATA_KEY_CHARS: Final = 200
 _SALT_BYTES: Final = 24
 _TAG_BYTES: Final = 16
 _NONCE: Final = bytes(12)

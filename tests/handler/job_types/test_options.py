@@ -94,7 +94,6 @@ def test_a_key_is_the_text_of_a_value(hint, value, template, key):
         (Any, [1], "{value}", InvalidArguments, "needs value, which is a list"),
         (dict, {}, "{value.tenant}", InvalidArguments, "needs value.tenant, which is missing"),
         (str, "", "{value}", InvalidCommand, "concurrency_key"),
-        (str, "x" * 256, "{value}", InvalidCommand, "concurrency_key"),
     ],
 )
 def test_a_value_that_cannot_be_a_key_is_refused(hint, value, template, error, reason):

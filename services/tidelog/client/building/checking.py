@@ -7,7 +7,8 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from tidelog.client.invalid import InvalidCommand, shown
-from tidelog.values.envelope import MAX_DATA_KEY_CHARS, is_data_key
+from tidelog.values.envelope import is_data_key
+from tidelog_events.bounds import MAX_DATA_KEY_CHARS
 from tidelog_events.commands import Command, Enqueue, ResumeQueue
 from tidelog_events.identity import (
     DEFAULT_QUEUE,

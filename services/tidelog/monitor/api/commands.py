@@ -36,8 +36,8 @@ from tidelog.monitor.operations import OPERATIONS, execute, prepare, prepare_rer
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.limits import MAX_BODY_BYTES
-from tidelog.values.envelope import MAX_DATA_KEY_CHARS
 from tidelog_events import commands
+from tidelog_events.bounds import MAX_DATA_KEY_CHARS
 from tidelog_events.codec import REPLIES
 from tidelog_events.commands import Command, Enqueue, PutSchedule, TriggerSchedule
 from tidelog_events.fields import declared_fields
