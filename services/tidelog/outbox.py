@@ -11,7 +11,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
 
-from tidelog.client.building.catalog import Catalog, catalog_of_process
+from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.enqueue_hooks import tags_from
 from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import JobRequest, request_of
@@ -133,7 +133,7 @@ def enqueue(
         job: what `handler.job(...)` returned, a `NewJob`, or a wire name, which means its declaration.
         payload: any JSON value. Only with a wire name.
         app: the application whose job types, enqueue hooks and encryption apply. By default that of the
-            job's handler, or else that of the process.
+            job's handler, of the running job, or of the Django project.
         prefix: `TIDELOG_PREFIX`. Only needed if several installations use the database.
         encryption: replaces the application's. A data key is created outside of the transaction, on its own
             connection.
@@ -141,14 +141,14 @@ def enqueue(
 
     Raises:
         InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job is malformed, or its
-            application is ambiguous.
+            application is unknown.
         KeyStoreUnavailable: the data key cannot be read or created.
         StoreUnavailable: a large payload cannot be stored.
         ValueError: the options contradict each other, or a time has no time zone.
     """
     if not isinstance(job, NewJob | str):
         request_of(job, payload)  # explains what else was passed
-    catalog = _catalog_of(job, encryption) if app is None else app.registry.catalog
+    catalog = _catalog_of(job) if app is None else app.registry.catalog
     if isinstance(job, NewJob):
         new = declared_job(new_job(job, payload, options), catalog)
     else:
@@ -157,18 +157,29 @@ def enqueue(
     return _write(connection, new, prefix, encryption or catalog.encryption or new.encryption)
 
 
-def _catalog_of(job: JobRequest | NewJob | str, encryption: Encryption | None) -> Catalog:
-    """The application of a job, if the caller has named none. Raises `InvalidCommand` if it is ambiguous."""
+def _catalog_of(job: JobRequest | NewJob | str) -> Catalog:
+    """The application of a job, if the caller has named none. Raises `InvalidCommand` if none is known."""
     if not isinstance(job, str) and job.enqueue_hooks is not None:
         return Catalog(job.encryption, job.store_settings, list(job.enqueue_hooks))
+    if (catalog := catalog_of_running_job() or _catalog_of_project()) is not None:
+        return catalog
     wire_name = job if isinstance(job, str) else job.wire_name
-    if (catalog := catalog_of_running_job() or catalog_of_process(wire_name, encryption)) is None:
-        raise InvalidCommand(
-            "app",
-            "this process has several applications with different job types, enqueue hooks or encryption, "
-            f"and the job {wire_name!r} may belong to any of them. Pass app=…",
-        )
-    return catalog
+    raise InvalidCommand(
+        "app",
+        f"the outbox does not know the application of the job {wire_name!r}, so the job could lose its "
+        "queue, its keys, its enqueue hooks or its encryption. Pass app=… to outbox.enqueue",
+    )
+
+
+def _catalog_of_project() -> Catalog | None:
+    """The application that a Django project names, or the only one in its modules of jobs and tasks."""
+    from tidelog.settings import current_project  # pydantic takes long to import
+
+    if (project := current_project()) is None:
+        return None
+    project.import_jobs()
+    catalogs = cast("list[Catalog]", project.catalogs())  # settings are in a lower layer
+    return catalogs[0] if len(catalogs) == 1 else None
 
 
 def _write(

@@ -65,7 +65,8 @@ from tidelog import NewJob, outbox
 
 assert "orders.jobs" not in sys.modules
 connection, job = Mock(["execute"]), ("ship", {"address": "Elm Street"})
-print(outbox.enqueue(connection, *([NewJob(*job)] if sys.argv[1:] else job)).partition("/")[0])
+arguments = [NewJob(*job, queue="shipping")] if sys.argv[1:] else job
+print(outbox.enqueue(connection, *arguments).partition("/")[0])
 outbox.enqueue(connection, "foreign", {"address": "Elm Street"})
 print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_args_list])
 """
@@ -96,49 +97,36 @@ def test_a_name_finds_its_declaration_and_encryption_in_a_module_that_is_not_imp
 
 
 UNNAMED = """
-import django, sys
+import django
 django.setup()
 from unittest.mock import Mock
-from tidelog import InvalidCommand, job_type, outbox
+from tidelog import InvalidCommand, outbox
 from orders.background import app
 
-@job_type("pack")
-def pack(address: str): ...
-
-@app.handle(pack)
-def handle(address: str): ...
-
-def written(*job, **options):
-    connection = Mock(["execute"])
-    try:
-        outbox.enqueue(connection, *job, **options)
-    except InvalidCommand:
-        return "refused"
-    return "plain" if "Elm Street" in str(connection.execute.call_args.args[1]) else "encrypted"
-
-print(written(pack.job("Elm Street")), written("ship", {"address": "Elm Street"}))
-print(written("foreign", "Elm Street", encryption=app.encryption))
+connection = Mock(["execute"])
+try:
+    outbox.enqueue(connection, "ship", {"address": "Elm Street"})
+except InvalidCommand as error:
+    print(error)
+outbox.enqueue(connection, "ship", {"address": "Elm Street"}, app=app)
+print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_args_list])
 """
 
 
 @pytest.mark.parametrize(
-    ("tasks", "expected"),
-    [
-        ("", "encrypted"),
-        ("from tidelog.django import app", "refused"),
-        ("from tidelog import App\nfrom orders.background import app\nother = App()", "refused"),
-    ],
-    ids=["only application", "beside the shared one", "several in the project"],
+    "tasks",
+    ["", "from tidelog import App\nfrom orders.background import app\nother = App()"],
+    ids=["none in the project", "several in the project"],
 )
-def test_the_outbox_keeps_the_encryption_of_an_application_that_the_settings_do_not_name(
-    tmp_path, tasks, expected
-):
+def test_the_outbox_refuses_to_guess_the_application_of_a_project(tmp_path, tasks):
     project = project_with(tmp_path)
     project.write("orders/tasks.py", tasks)
     project.write("orders/jobs.py", "")
     project.write("orders/background.py", JOBS)
     project.write("script.py", UNNAMED)
-    assert project.run("python script.py").split() == [expected, expected, "encrypted"]
+    refusal, written = project.run("python script.py").splitlines()
+    assert "Pass app=" in refusal
+    assert written == "[False]"
 
 
 @pytest.mark.parametrize(

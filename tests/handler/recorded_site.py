@@ -45,12 +45,12 @@ async def use_outbox():
     from tests.outbox.test_drivers import DRIVERS
 
     async def work_async(connection):
-        await enqueue(connection, job())
-        await enqueue(connection, job(100_000))
+        await enqueue(connection, job(), app=app)
+        await enqueue(connection, job(100_000), app=app)
 
     def work(connection):
-        enqueue(connection, job())
-        enqueue(connection, job(100_000))
+        enqueue(connection, job(), app=app)
+        enqueue(connection, job(100_000), app=app)
 
     with sentry.start_span(name="request"):
         for use in DRIVERS:
@@ -72,16 +72,16 @@ async def share_connections():
         number: orm.Mapped[int] = orm.mapped_column(primary_key=True)
 
     def in_django(connection):
-        enqueue(connection, job())
+        enqueue(connection, job(), app=app)
         connection.cursor().execute("SELECT 'in Django'")
 
     def in_session(session):
         session.add(Order(number=1))
-        enqueue(session, job())
+        enqueue(session, job(), app=app)
 
     first, second = await asyncpg.connect(DSN), await asyncpg.connect(DSN)
     await first.execute("CREATE TABLE orders (number integer)")
-    await asyncio.gather(enqueue(first, job()), second.execute("SELECT 'meanwhile'"))
+    await asyncio.gather(enqueue(first, job(), app=app), second.execute("SELECT 'meanwhile'"))
     await first.execute("SELECT 'afterwards'")
     await asyncio.to_thread(with_django, DSN, in_django, commit=True)
     with_sqlalchemy_session(DSN, in_session, commit=True)
@@ -166,7 +166,7 @@ async def run_everything():
     async def query(ctx: JobContext) -> None:
         connection = await asyncpg.connect(DSN)
         await ctx.client.get("default/posted")
-        await enqueue(connection, job())
+        await enqueue(connection, job(), app=app)
         await connection.execute("SELECT 'in a handler'")
         await connection.close()
         sentry.capture_message("queried")

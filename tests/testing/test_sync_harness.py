@@ -136,18 +136,18 @@ def test_a_failure_reaches_the_test_and_the_harness_continues(handler, error):
 def test_jobs_follow_the_transactions_and_savepoints_of_sqlalchemy(connect):
     engine = create_engine("sqlite://")
     with SyncHarness(App()) as h, closing(connect(engine)) as connection:
-        outbox.enqueue(connection, "rolled back")
+        outbox.enqueue(connection, "rolled back", app=App())
         connection.rollback()
-        outbox.enqueue(connection, "before")
+        outbox.enqueue(connection, "before", app=App())
         with suppress(KeyError), connection.begin_nested():
             with connection.begin_nested():
-                outbox.enqueue(connection, "released into a rollback")
+                outbox.enqueue(connection, "released into a rollback", app=App())
             raise KeyError
         with connection.begin_nested():
-            outbox.enqueue(connection, "released")
+            outbox.enqueue(connection, "released", app=App())
         h.assert_not_enqueued()
         connection.commit()
-        outbox.enqueue(connection, "closed")
+        outbox.enqueue(connection, "closed", app=App())
         connection.close()
         assert [job.wire_name for job in h.jobs()] == ["before", "released"]
     engine.dispose()
@@ -156,7 +156,7 @@ def test_jobs_follow_the_transactions_and_savepoints_of_sqlalchemy(connect):
 async def test_the_client_of_the_async_harness_reads_a_job_that_was_committed():
     async with Harness(App(), outbox=True) as h, AsyncSession() as session:
         for read in (h.get, h.timeline):
-            job_id = await outbox.enqueue(session, "mail")
+            job_id = await outbox.enqueue(session, "mail", app=App())
             assert await read(job_id) is None
             await session.commit()
             assert (await read(job_id)).job_id == job_id
@@ -164,7 +164,7 @@ async def test_the_client_of_the_async_harness_reads_a_job_that_was_committed():
 
 async def test_the_async_harness_records_only_if_it_is_asked_to():
     async with Harness(App(), outbox=True) as h, AsyncSession() as session:
-        job_id = await outbox.enqueue(session, "mail")
+        job_id = await outbox.enqueue(session, "mail", app=App())
         h.assert_not_enqueued()
         await session.commit()
         await h.enqueue("child", parents=[job_id])
@@ -174,4 +174,4 @@ async def test_the_async_harness_records_only_if_it_is_asked_to():
             closing(sqlite3.connect(":memory:")) as connection,
             pytest.raises(TypeError, match="context manager"),
         ):
-            outbox.enqueue(connection, "mail")  # it tries to run the SQL
+            outbox.enqueue(connection, "mail", app=App())  # it tries to run the SQL

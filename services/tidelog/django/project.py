@@ -15,7 +15,6 @@ _logger = logging.getLogger("tidelog.django")
 
 app: Final = App()
 """The project's application, unless it has created its own."""
-app.registry.catalog.is_spare = True
 
 _SHARED: Final = "tidelog.django:app"
 

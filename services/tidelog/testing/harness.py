@@ -13,7 +13,6 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings
 
 from tidelog.app import App, known_settings
-from tidelog.client.building.catalog import of_harnesses
 from tidelog.client.building.checking import check_job_id, check_time
 from tidelog.client.building.ids import ids_from, push_source, remove_source
 from tidelog.client.building.newjob import NewJob
@@ -197,7 +196,6 @@ class Harness(Assertions):
             each: self._simulation.new_client(each.registry.catalog, self._codec_of(each))
             for each in producers
         } | {app: self._simulation.client}
-        self._catalogs = [each.registry.catalog for each in (app, *producers)]
         self._served = None
         if producers:
             self._served = set((worker or WorkerSettings()).policy(app.registry.queues).queues)
@@ -224,7 +222,6 @@ class Harness(Assertions):
             push_source(self._simulation.ids)
             if self._has_outbox:
                 recorders.append(self._record)
-            of_harnesses.append(self._catalogs)
             self._replaced_clients = {app: app.override_client(own) for app, own in self._clients.items()}
         return self
 
@@ -249,7 +246,6 @@ class Harness(Assertions):
             remove_source(self._simulation.ids)
             if self._has_outbox:
                 recorders.remove(self._record)
-            of_harnesses.remove(self._catalogs)
             for app, client in self._replaced_clients.items():
                 app.override_client(client)
 

@@ -115,7 +115,7 @@ def test_follow_ups_the_outbox_and_the_client_change_the_same_debounce():
 
     with meter:
         meter.changes([0])
-        outbox.enqueue(object(), "meter", {"customer": "ann", "usage": 2})
+        outbox.enqueue(object(), "meter", {"customer": "ann", "usage": 2}, app=meter.app)
         meter.h.enqueue(use.job(), delay=10)
         meter.h.run_until_idle()
     assert meter.runs == [(25, "ann", 3)]
@@ -149,9 +149,7 @@ def test_nothing_waits_for_a_job_that_a_later_change_would_cancel():
 
 
 def test_a_workflow_is_refused_if_only_its_sender_knows_the_debounce():
-    meter, other = Meter(), App()
-    other.job("other")(lambda: None)  # so the name is ambiguous in this process
-    workflow = Workflow("usage")
+    meter, workflow = Meter(), Workflow("usage")
     workflow.add("meter", "meter", {"customer": "ann", "usage": 1})
     with meter, pytest.raises(InvalidCommand, match="would cancel this workflow"):
         meter.h.enqueue_many(workflow.jobs)

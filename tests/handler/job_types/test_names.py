@@ -3,8 +3,7 @@
 # ruff: noqa: ARG001, ARG005  the declarations need the arguments that their handlers ignore
 
 import pickle
-import subprocess
-import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -79,34 +78,38 @@ def tidelog_check(app):
     CheckTally(app, ()).check_declarations()
 
 
-def in_workflow(h):
+def by_name():
+    return NewJob("send-webhook", PAYLOAD, queue="webhooks")
+
+
+def in_workflow(h, _):
     workflow = Workflow("order")
-    workflow.add("webhook", "send-webhook", PAYLOAD)
+    workflow.add("webhook", "send-webhook", PAYLOAD, queue="webhooks")
     h.start_workflow(workflow)
 
 
-def in_batch(h):
+def in_batch(h, _):
     with h.batch("report") as batch:
         batch.enqueue("send-webhook", PAYLOAD)
 
 
-def in_schedule(h):
+def in_schedule(h, _):
     h.put_schedule(Schedule("webhooks/ping", "0 0 1 1 *", "send-webhook", PAYLOAD))
     h.trigger_schedule("webhooks/ping")
 
 
 WAYS = {
-    "enqueue": lambda h: h.enqueue("send-webhook", PAYLOAD),
-    "send": lambda h: h.send("send-webhook", PAYLOAD),
-    "client.call": lambda h: h.call("send-webhook", PAYLOAD),
-    "enqueue_many": lambda h: h.enqueue_many([NewJob("send-webhook", PAYLOAD)]),
-    "pickled": lambda h: h.enqueue(pickle.loads(pickle.dumps(NewJob("send-webhook", PAYLOAD)))),  # noqa: S301
-    "outbox": lambda _: outbox.enqueue(Connection(), "send-webhook", PAYLOAD),
-    "outbox with NewJob": lambda _: outbox.enqueue(Connection(), NewJob("send-webhook", PAYLOAD)),
-    "follow-up": lambda h: h.enqueue("follow"),
-    "ctx.call": lambda h: h.enqueue("call"),
-    "ctx.call_blocking": lambda h: h.enqueue("call-blocking"),
-    "ctx.client": lambda h: h.enqueue("enqueue"),
+    "enqueue": lambda h, _: h.enqueue("send-webhook", PAYLOAD),
+    "send": lambda h, _: h.send("send-webhook", PAYLOAD),
+    "client.call": lambda h, _: h.call("send-webhook", PAYLOAD),
+    "enqueue_many": lambda h, _: h.enqueue_many([by_name()]),
+    "pickled": lambda h, _: h.enqueue(pickle.loads(pickle.dumps(by_name()))),  # noqa: S301
+    "outbox": lambda _, app: outbox.enqueue(Connection(), "send-webhook", PAYLOAD, app=app),
+    "outbox with NewJob": lambda _, app: outbox.enqueue(Connection(), by_name(), app=app),
+    "follow-up": lambda h, _: h.enqueue("follow"),
+    "ctx.call": lambda h, _: h.enqueue("call"),
+    "ctx.call_blocking": lambda h, _: h.enqueue("call-blocking"),
+    "ctx.client": lambda h, _: h.enqueue("enqueue"),
     "workflow": in_workflow,
     "batch": in_batch,
     "schedule": in_schedule,
@@ -116,7 +119,7 @@ WAYS = {
 @pytest.mark.parametrize("way", WAYS)
 def test_a_job_by_name_gets_its_declared_options_and_runs(app, way):
     with SyncHarness(app, raise_failures=True) as h:
-        WAYS[way](h)
+        WAYS[way](h, app)
         h.run_until_idle()
         [job] = h.jobs(wire_name="send-webhook")
         assert (job.state, options_of(job)) == ("Succeeded", DECLARED)
@@ -125,7 +128,7 @@ def test_a_job_by_name_gets_its_declared_options_and_runs(app, way):
 def test_a_handler_resolves_a_new_job_in_its_own_application_beside_a_producer(app):
     @app.job("many")
     async def many(ctx: JobContext) -> None:
-        await ctx.client.enqueue_many([NewJob("send-webhook", PAYLOAD)])
+        await ctx.client.enqueue_many([by_name()])
 
     with SyncHarness(app, App(), raise_failures=True) as h:
         h.enqueue(many.job())
@@ -136,7 +139,7 @@ def test_a_declared_tag_comes_before_that_of_a_hook(app):
     app.on_enqueue(lambda: {"tenant": "other", "request": "r1"})
     with SyncHarness(app, raise_failures=True) as h:
         for way in ("enqueue", "outbox", "follow-up", "ctx.call"):
-            WAYS[way](h)
+            WAYS[way](h, app)
         h.run_until_idle()
         tags = [tuple(job.tags) for job in h.jobs(wire_name="send-webhook")]
     assert tags == [(("tenant", "acme"), ("request", "r1"))] * 4
@@ -154,15 +157,22 @@ def test_a_name_without_a_declaration_is_sent_as_it_is(app):
         assert options_of(h.job(h.enqueue("foreign", [1]))) == ("default", 2, None, None, ())
 
 
-def test_a_new_job_that_was_made_before_the_declaration_gets_it_or_is_refused():
-    app = App()
+def test_a_job_whose_id_was_fixed_without_its_declaration_is_refused(app):
+    app.job("charge", key="order-{order}")(lambda order: None)
+    workflow = Workflow("order")
+    workflow.add("webhook", "send-webhook", PAYLOAD)
     with SyncHarness(app) as h:
-        with_queue, without = NewJob("late", {"n": 1}, queue="q"), NewJob("late", {"n": 1})
-        app.job("late", queue="q", concurrency_key="{n}")(lambda n: None)
-        assert h.enqueue(with_queue) == with_queue.job_id
-        assert h.job(with_queue.job_id).concurrency_key == "1"
-        with pytest.raises(InvalidCommand, match=r"its id would be q/.* pass its queue"):
-            h.enqueue(without)
+        for job, job_id in (
+            (NewJob("send-webhook", PAYLOAD), "webhooks/"),
+            (NewJob("charge", {"order": 7}), "default/order-7"),
+        ):
+            with pytest.raises(InvalidCommand, match=rf"its id would be {job_id}.* pass its queue"):
+                h.enqueue(job)
+            with pytest.raises(InvalidCommand, match=f"its id would be {job_id}"):
+                outbox.enqueue(Connection(), job, app=app)
+        with pytest.raises(InvalidCommand, match="its id would be webhooks/"):
+            h.start_workflow(workflow)
+        assert not h.jobs()
 
 
 def test_a_job_type_that_the_application_lacks_is_refused():
@@ -235,48 +245,21 @@ def test_the_deploy_check_finds_a_misspelt_queue_with_limits(app):
 
 # The application of the outbox
 
-OUTBOX = """
-from tidelog import App, InvalidCommand, job_type, outbox
-from tidelog.encryption import Encryption, Keys
 
-class Cursor:
-    rowcount = 1
-    def cursor(self): return self
-    def __enter__(self): return self
-    def __exit__(self, *_): pass
-    def execute(self, statement, values): self.written = " ".join(values)
+def test_the_outbox_refuses_a_job_whose_application_it_does_not_know():
+    @job_type("mail.send", queue="mail-queue")
+    def send(to: str) -> None: ...
 
-def written(job, *payload, **options):
-    try:
-        outbox.enqueue(connection := Cursor(), job, *payload, **options)
-    except InvalidCommand as error:
-        return "refused" if "Pass app=" in str(error) else error
-    return "+".join(word for word in ("ann@", "acme", "mail-queue") if word in connection.written)
-
-def new_app(**options):
-    app = App(encryption=Encryption(Keys({"1": bytes(32)})), **options)
+    app = App(encryption=Encryption(Keys({"1": bytes(32)})), job_types=[send])
     app.on_enqueue(lambda: {"tenant": "acme"})
-    return app
-
-@job_type("send", queue="mail-queue")
-def send(to: str) -> None: ...
-
-TO = {"to": "ann@example.org"}
-new_app(job_types=[send])  # nothing refers to it
-app = new_app(job_types=[send])
-print(written("send", TO), written(send.job(**TO)), written("foreign", TO))
-other = App()
-print(written("send", TO), written(send.job(**TO)), written("foreign", TO), written("foreign", TO, app=other))
-print(written("foreign", TO, encryption=app.encryption))
-print(written(send.job(**TO), app=other))
-"""
-
-
-def test_the_outbox_uses_the_application_of_its_process_unless_that_is_ambiguous():
-    done = subprocess.run([sys.executable, "-c", OUTBOX], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == [
-        "acme+mail-queue acme+mail-queue acme",
-        "refused refused refused ann@",
-        "acme",
-        "ann@+mail-queue",
-    ], done.stderr
+    to = {"to": "ann@example.org"}
+    for job in ([send.job(**to)], [NewJob(send.job(**to))], ["mail.send", to]):
+        connection = Mock(["execute"])
+        for options in ({}, {"encryption": app.encryption}):
+            with pytest.raises(InvalidCommand, match="Pass app="):
+                outbox.enqueue(connection, *job, **options)
+        with SyncHarness(app), pytest.raises(InvalidCommand, match="Pass app="):
+            outbox.enqueue(connection, *job)
+        outbox.enqueue(connection, *job, app=app)
+        [call] = connection.execute.call_args_list
+        assert [word in str(call.args[1]) for word in ("mail-queue", "acme", "ann@")] == [True, True, False]

@@ -92,7 +92,7 @@ def test_a_producer_has_its_own_hooks_and_encryption_in_the_workers_harness():
 
     with SyncHarness(workers, api) as h:
         api.sync_client().enqueue(sign_in.job(SecretStr("a")))
-        outbox.enqueue(object(), sign_in.job(SecretStr("b")))
+        outbox.enqueue(object(), sign_in.job(SecretStr("b")), app=api)
         with pytest.raises(HarnessError, match="'audit' would never run"):
             h.run_due()
         assert seen == [("a", "api"), ("b", "api")]

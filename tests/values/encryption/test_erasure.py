@@ -175,7 +175,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
     async def enqueue_bob():
         async with await psycopg.AsyncConnection.connect(postgres_dsn) as connection:
             bob = {"payload": {"name": KEPT}, "data_key": "user-2"}
-            await outbox.enqueue(connection, "export", key="bob", encryption=encryption, **bob)
+            await outbox.enqueue(connection, "export", key="bob", app=app, **bob)
 
     with installation.start("up", "vault:app", "--port", "0") as process:
         address = process.expect("Dashboard: ").split()[1].partition("/sign-in")[0]
@@ -186,7 +186,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
             client.enqueue("export", key="later", delay=3_600, **ann)
             keyless.enqueue("export", {"name": CONTROL}, key="control")
             with psycopg.connect(postgres_dsn) as connection:
-                outbox.enqueue(connection, "export", key="outbox", encryption=encryption, **ann)
+                outbox.enqueue(connection, "export", key="outbox", app=app, **ann)
             asyncio.run(enqueue_bob())
             with closing(App(settings, encryption=Encryption(Keys({"other": KEY}))).sync_client()) as other:
                 other.enqueue("export", key="other", delay=3_600)

@@ -287,7 +287,7 @@ async def test_the_outbox_encrypts_the_jobs_of_an_application_with_encryption():
             copy = pickle.loads(pickle.dumps(job))  # noqa: S301
             with pytest.raises(InvalidCommand, match="would not be encrypted"):
                 outbox.enqueue(object(), copy, app=App())
-            job_ids.append(outbox.enqueue(object(), copy))
+            job_ids.append(outbox.enqueue(object(), copy, app=app))
         await h.run_due()
         for job_id in job_ids:
             h.assert_output(job_id, NAME)

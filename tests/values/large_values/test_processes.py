@@ -387,11 +387,11 @@ monkey.patch_all()
 
 import os
 from unittest.mock import Mock
-from tidelog import outbox
+from tidelog import App, outbox
 
 before = len(os.listdir("/dev/fd"))
 for _ in range(30):
-    outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000})
+    outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000}, app=App())
 assert len(os.listdir("/dev/fd")) < before + 30
 """
 
@@ -417,9 +417,9 @@ def end_slowly(main, run=asyncio.run):
 ended, asyncio.run = [], end_slowly
 atexit.register(lambda: print(len(ended)))  # before the import, so that it runs last
 
-from tidelog import outbox
-outbox.enqueue(Mock(["execute"]), "any")  # its imports would outlast the thread
-outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000})
+from tidelog import App, outbox
+outbox.enqueue(Mock(["execute"]), "any", app=App())  # its imports would outlast the thread
+outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000}, app=App())
 """
 
 
