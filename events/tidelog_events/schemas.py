@@ -70,41 +70,46 @@ def command_schema() -> Schema:
     """
     classes = tuple(COMMANDS_BY_TYPE.values())
     one_of = [_reference(cls) for cls in classes]
-    return _document("commands", "A command: the value of a record on `commands`.", classes, oneOf=one_of)
+    description = "A command: the value of a record on `commands`."
+    return _document("commands", description, classes, title="Command", oneOf=one_of)
 
 
 def transition_schema() -> Schema:
     """The events of the log (docs/protocol/events.md). Types that are not listed match, too."""
+    known = [cls.TYPE for cls in TRANSITION_CLASSES]
     return _document(
         "transitions",
         "An event: the value of a record on `transitions`. Ignore types and fields that are not listed here.",
         TRANSITION_CLASSES,
-        type="object",
-        required=["type"],
-        properties={"type": {"type": "string"}},
-        allOf=[_when({"type": {"const": cls.TYPE}}, cls) for cls in TRANSITION_CLASSES],
+        **_open_union(
+            "Event", TRANSITION_CLASSES, _having("type", {"type": "string", "not": {"enum": known}})
+        ),
     )
 
 
 def reply_schema() -> Schema:
-    """The replies of engines (docs/protocol/events.md)."""
-    invalid: Schema = {"result": {"const": Result.INVALID.value}}
-    other: Schema = {"result": {"not": {"const": Result.INVALID.value}}}
-    cases: list[tuple[type, Schema]] = [
-        (Hello, {"type": {"const": Hello.TYPE}}),
-        (CancelRequestedPush, {"type": {"const": "cancel_requested"}}),
-        (InvalidReply, invalid),
-        *((REPLIES.get(kind, Reply), {"type": {"const": kind}, **other}) for kind in COMMANDS_BY_TYPE),
-    ]
-    return _document(
+    """The replies of engines (docs/protocol/events.md). Types that are not listed match, too."""
+    kinds: dict[type, list[str]] = {}
+    for kind in COMMANDS_BY_TYPE:
+        kinds.setdefault(REPLIES.get(kind, Reply), []).append(kind)
+    classes = (Hello, CancelRequestedPush, InvalidReply, *kinds)
+    invalid: Schema = {"const": Result.INVALID.value, "type": "string"}
+    is_valid = {"not": _having("result", invalid)}
+    known = [Hello.TYPE, "cancel_requested", *COMMANDS_BY_TYPE]
+    unknown = _having("type", {"type": ["string", "null"], "not": {"enum": known}}) | is_valid
+    document = _document(
         "replies",
         "A reply: the value of a record on `replies`. Ignore types and fields that are not listed here.",
-        tuple(cls for cls, _ in cases),
-        type="object",
-        required=["type"],
-        properties={"type": {"type": ["string", "null"]}},
-        allOf=[_when(properties, cls) for cls, properties in cases],
+        classes,
+        **_open_union("Reply", classes, unknown),
     )
+    # The classes of replies do not say which records they describe.
+    found = document["$defs"]
+    found[InvalidReply.__name__]["properties"]["result"] = invalid
+    for cls, names in kinds.items():
+        found[cls.__name__]["properties"]["type"] = {"enum": names, "type": "string"}
+        found[cls.__name__] |= is_valid
+    return document
 
 
 def record_schema() -> Schema:
@@ -134,9 +139,23 @@ def _reference(cls: type) -> Schema:
     return {"$ref": f"#/$defs/{cls.__name__}"}
 
 
-def _when(properties: Schema, cls: type) -> Schema:
-    """An object with these properties must match the class."""
-    return {"if": {"properties": properties, "required": list(properties)}, "then": _reference(cls)}
+def _having(name: str, value: Schema) -> Schema:
+    return {"type": "object", "properties": {name: value}, "required": [name]}
+
+
+def _open_union(noun: str, classes: Iterable[type], unknown: Schema) -> Schema:
+    """One of the classes, or a message of a later release.
+
+    Generators make types of a union, but not of conditions. The classes have a union of their own, because
+    TypeScript cannot select a member by its `type` if another member takes any string there.
+    """
+    return {
+        "title": f"Any{noun}",
+        "oneOf": [
+            {"title": f"Known{noun}", "oneOf": [_reference(cls) for cls in classes]},
+            {"title": f"Unknown{noun}", **unknown},
+        ],
+    }
 
 
 def _has_definition(hint: Any) -> bool:

@@ -97,6 +97,6 @@ CHECKS: Mapping[str, Callable[[list[str]], None]] = {
     "python3": _check_file,  # in the docs of the last release
     "python3.14": _check_file,
     **dict.fromkeys(["cd", "curl", "faust", "git", "mkdir", "mypy", "pip", "source", "uvicorn"], _accept),
-    **dict.fromkeys(["createdb", "createuser"], _accept),
+    **dict.fromkeys(["createdb", "createuser", "node", "npm", "npx"], _accept),
 }
 """The programs that listings may use, and their checks."""

@@ -137,6 +137,8 @@ class Page:
                 self._console(block)
             case "bash":
                 self._listing(block)
+            case "typescript" if block.title in self._files:
+                pass  # `tests/integration/test_typescript.py` runs it
             case "toml":
                 self._toml(block)
             case "json":

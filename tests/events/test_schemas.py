@@ -96,6 +96,16 @@ def test_types_of_later_releases_match() -> None:
     REPLY.validate({"command_id": "c", "type": "new", "result": "New", "partition": 0, "sequence": 1})
 
 
+def test_a_reply_must_have_the_fields_of_its_kind() -> None:
+    reply = {"command_id": "c", "type": "enqueue", "result": "Ok", "partition": 0, "sequence": 1}
+
+    assert not REPLY.is_valid(reply | {"job_id": 7})
+    for kind in ("enqueue", "new", None):
+        invalid = reply | {"type": kind, "result": "Invalid"}
+        assert not REPLY.is_valid(invalid)
+        REPLY.validate(invalid | {"field": "type", "message": "wrong"})
+
+
 def test_fields_of_later_releases_are_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tidelog_events.schemas.TRANSITION_CLASSES", (LaterEnqueued,))
     schema = transition_schema()

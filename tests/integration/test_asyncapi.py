@@ -16,7 +16,7 @@ from tests.cli.running import Installation
 from tests.events.samples import COMMANDS, REPLIES, TRANSITIONS
 from tests.events.test_parsing import INVALID, VALID
 from tests.integration.foreign import SECONDS, Json
-from tests.providers.asyncapi import find_asyncapi
+from tests.providers.npm import find_packages
 from tests.providers.waiting import wait_until
 
 from tidelog import App
@@ -228,7 +228,7 @@ def test_what_a_worker_would_refuse_matches_no_message(document: Json) -> None:
         command
         for name, message in messages.items()
         if name.startswith("enqueue.pay")
-        and (command := example(document, message["payload"])).get("queue") == "billing"
+        and "how" in (command := example(document, message["payload"]))["payload"]
     ]
     order = ship["payload"]["order"]
     for command, change in [
@@ -244,8 +244,8 @@ def test_what_a_worker_would_refuse_matches_no_message(document: Json) -> None:
         assert len(matches(document, "commands", command)) == 1
         assert matches(document, "commands", command | {"payload": command["payload"] | change}) == [], change
     assert matches(document, "commands", ship | {"payload": None}) == []
-    del ship["queue"]
-    assert matches(document, "commands", ship) == ["enqueue"]  # it would go to the queue `default`
+    assert "queue" not in ship
+    assert matches(document, "commands", ship | {"queue": "default"}) == ["enqueue"]
     assert matches(document, "commands", ship | {"job_id": "orders-eu/1"}) == ["enqueue"]
     assert matches(document, "commands", ship | {"job_id": "orders.eu/1"}) == ["enqueue.ship"]
     assert messages["enqueue.ship"]["description"] == "Send a parcel."
@@ -267,6 +267,34 @@ def test_a_payload_with_unset_fields_matches_its_message(extra) -> None:
     assert is_valid(document, document["components"]["schemas"]["payload.charge"], payload)
 
 
+def test_an_application_without_handlers_describes_its_job_types(tmp_path: Path) -> None:
+    source = """
+from tidelog import App, Debounce, job_type
+
+burst = Debounce("{page}", quiet=7, at_most=77)
+
+@job_type("index-page", queue="search", concurrency_key="org-{tenant}", debounce=burst)
+def index(tenant: str, page: int) -> int:
+    "Index a page."
+
+app = App(job_types=[index])
+"""
+    document = document_of(Installation(tmp_path), source)
+    message = document["channels"]["commands"]["messages"]["enqueue.index-page"]
+    assert resolved(document, message["payload"])["title"] == "EnqueueIndexPage"
+    assert message["description"] == "Index a page."
+    assert message["x-declared-options"] == {
+        "queue": "search",
+        "concurrency_key": "org-{tenant}",
+        "debounce": {"key": "{page}", "quiet_seconds": 7, "at_most_seconds": 77},
+    }
+    assert example(document, message["payload"]) == {
+        "type": "enqueue",
+        "wire_name": "index-page",
+        "payload": {"tenant": "text", "page": 7},
+    }
+
+
 def test_a_model_that_is_not_complete_is_named(tmp_path: Path) -> None:
     source = SHOP + "class Open(BaseModel):\n    part: 'Missing'\n@app.job('open')\ndef f(o: Open): ...\n"
     (tmp_path / "shop.py").write_text(source, encoding="utf-8")
@@ -278,7 +306,7 @@ def test_a_model_that_is_not_complete_is_named(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_asyncapis_own_schema_and_parser_accept_the_documents(document: Json, tmp_path: Path) -> None:
-    tools = find_asyncapi()
+    tools = find_packages("asyncapi")
     schema = json.loads((tools / "node_modules/@asyncapi/specs/schemas/3.0.0-without-$id.json").read_text())
     encrypted = document_of(Installation(tmp_path, {"SHOP_ENCRYPTS": "yes"}))
     for each in (json.loads(SHIPPED.read_text(encoding="utf-8")), document, encrypted):

@@ -8,21 +8,25 @@ message of a job type describes.
 import re
 from collections.abc import Sequence
 from inspect import getdoc
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from zlib import crc32
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
 from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.handler.job_types import JobType
 from tidelog.handler.json_schemas import AsWorkersConvert, WithAliases
+from tidelog.handler.type_declaration import options_in
 from tidelog.log.topics import Topics
 from tidelog.values.envelope import KEY_ID
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.fields import Schema
-from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.schemas import command_schema, reply_schema, transition_schema
 from tidelog_events.transitions import TRANSITION_CLASSES
 from tidelog_events.unset_fields import UNSET_FIELDS
+
+_Job: TypeAlias = AnyJobDefinition | JobType[Any, Any]
+"""A job type with its handler, or without."""
 
 _INTRODUCTION: Final = """\
 The topics of Tidelog, a background-job service, if its log is in Kafka. Tidelog receives commands, and \
@@ -60,11 +64,7 @@ _WITH_SCHEMAS: Final = {
 
 
 def asyncapi(
-    topics: Topics,
-    jobs: Sequence[AnyJobDefinition] = (),
-    *,
-    title: str = "Tidelog",
-    is_encrypted: bool = False,
+    topics: Topics, jobs: Sequence[_Job] = (), *, title: str = "Tidelog", is_encrypted: bool = False
 ) -> Schema:
     """The document, in AsyncAPI 3.0. With `is_encrypted`, payloads and outputs may be envelopes."""
     schemas: dict[str, Schema] = {"Envelope": _ENVELOPE} if is_encrypted else {}
@@ -73,10 +73,11 @@ def asyncapi(
         ("transitions", transition_schema()),
         ("replies", reply_schema()),
     ):
-        schemas |= {f"{topic}.{name}": _adapt(each, topic) for name, each in document.pop("$defs").items()}
+        for name, each in document.pop("$defs").items():
+            schemas[f"{topic}.{name}"] = {"title": name, **_adapt(each, topic)}
         schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
-    schemas |= _job_schemas([job for job in jobs if job.sink is None], AsWorkersConvert(), "models")
-    schemas |= _job_schemas([job for job in jobs if job.sink is not None], WithAliases(), "sinks")
+    schemas |= _job_schemas([job for job in jobs if not _has_sink(job)], AsWorkersConvert(), "models")
+    schemas |= _job_schemas([job for job in jobs if _has_sink(job)], WithAliases(), "sinks")
 
     commands = {
         kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
@@ -87,10 +88,16 @@ def asyncapi(
         name = _name(job)
         if job.signature.keeps_extra_fields:
             schemas[f"payload.{name}"]["properties"][UNSET_FIELDS] = _UNSET_FIELDS
-        commands[f"enqueue.{name}"] = _enqueue(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
-        fields = {"wire_name": {"const": job.wire_name}, "output": _value(f"output.{name}", is_encrypted)}
-        succeeded = {"allOf": [_ref("transitions.Succeeded"), _having(fields)]}
-        events[f"succeeded.{name}"] = _event("succeeded", succeeded) | {"name": f"succeeded.{name}"}
+        enqueue, succeeded = f"enqueue.{name}", f"succeeded.{name}"
+        own = _enqueue_fields(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
+        schemas[enqueue] = _narrowed(enqueue, schemas["commands.Enqueue"], own)
+        description = getdoc(job if isinstance(job, JobType) else job.function)
+        commands[enqueue] = _command(enqueue, _ref(enqueue), description, _constant(job.queue))
+        declared = job if isinstance(job, JobType) else job.job_type
+        commands[enqueue]["x-declared-options"] = options_in(declared.options.declaration)
+        fields = {"wire_name": _constant(job.wire_name), "output": _value(f"output.{name}", is_encrypted)}
+        schemas[succeeded] = _narrowed(succeeded, schemas["transitions.Succeeded"], _having(fields))
+        events[succeeded] = _event("succeeded", _ref(succeeded)) | {"name": succeeded}
     if jobs:
         _exclude(commands["enqueue"], [_identity(job) for job in jobs])
         _exclude(events["succeeded"], [_having({"wire_name": {"enum": [job.wire_name for job in jobs]}})])
@@ -139,24 +146,31 @@ def _event(kind: str, payload: Schema) -> Schema:
     return _message(kind, payload) | {"headers": headers}
 
 
-def _enqueue(job: AnyJobDefinition, arguments: Schema, *, is_encrypted: bool) -> Schema:
-    """The command that creates a job of this type in its declared queue."""
-    name = _name(job)
+def _enqueue_fields(job: _Job, arguments: Schema, *, is_encrypted: bool) -> Schema:
+    """The fields of the command that creates a job of this type in its declared queue."""
     own = _identity(job)
-    own["properties"]["payload"] = _value(f"payload.{name}", is_encrypted)
+    own["properties"]["payload"] = _value(f"payload.{_name(job)}", is_encrypted)
     if "required" in arguments:
         own["required"].append("payload")
-    payload = {"allOf": [_ref("commands.Enqueue"), own]}
-    return _command(f"enqueue.{name}", payload, getdoc(job.function), _STRING | {"const": job.queue})
+    return own
 
 
-def _identity(job: AnyJobDefinition) -> Schema:
-    """The schema that matches an enqueue of this job type, with its declared queue in `queue` or `job_id`."""
-    identity = _having({"wire_name": {"const": job.wire_name}})
-    identity["properties"]["queue"] = {"const": job.queue}
+def _narrowed(name: str, general: Schema, own: Schema) -> Schema:
+    """A message with the fields of a job type. It is a copy, since generators make poor types of `allOf`."""
+    properties = general["properties"] | own["properties"]
+    required = list(dict.fromkeys([*general["required"], *own["required"]]))
+    return general | {"title": _title(name), "properties": properties, "required": required}
+
+
+def _has_sink(job: _Job) -> bool:
+    return not isinstance(job, JobType) and job.sink is not None
+
+
+def _identity(job: _Job) -> Schema:
+    """The schema that matches an enqueue of this job type, unless it names another queue."""
+    identity = _having({"wire_name": _constant(job.wire_name)})
+    identity["properties"]["queue"] = _constant(job.queue)
     identity["properties"]["job_id"] = _STRING | {"pattern": f"^{job.queue.replace('.', '[.]')}/"}
-    if job.queue != DEFAULT_QUEUE:
-        identity["anyOf"] = [{"required": ["queue"]}, {"required": ["job_id"]}]
     return identity
 
 
@@ -172,6 +186,10 @@ def _having(properties: Schema) -> Schema:
     return {"type": "object", "properties": properties, "required": list(properties)}
 
 
+def _constant(text: str) -> Schema:
+    return _STRING | {"const": text}
+
+
 def _array(item: Schema) -> Schema:
     return {"type": "array", "items": item, "minItems": 1, "maxItems": 1_000}
 
@@ -180,15 +198,18 @@ def _ref(name: str) -> Schema:
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-def _name(job: AnyJobDefinition) -> str:
+def _name(job: _Job) -> str:
     """The wire name in the characters that AsyncAPI allows. A checksum keeps changed names apart."""
     name = re.sub(r"[^A-Za-z0-9._-]", "_", job.wire_name)
     return name if name == job.wire_name else f"{name}-{crc32(job.wire_name.encode()):08x}"
 
 
-def _job_schemas(
-    jobs: Sequence[AnyJobDefinition], generator: GenerateJsonSchema, namespace: str
-) -> dict[str, Schema]:
+def _title(name: str) -> str:
+    """The name of a generated type: `enqueue.send-mail` becomes `EnqueueSendMail`."""
+    return "".join(word[:1].upper() + word[1:] for word in re.split(r"[._-]", name))
+
+
+def _job_schemas(jobs: Sequence[_Job], generator: GenerateJsonSchema, namespace: str) -> dict[str, Schema]:
     """The payload and the output of each job type, and their models. pydantic keeps equal names apart."""
     inputs: list[tuple[str, JsonSchemaMode, Any]] = []
     for job in jobs:
@@ -207,8 +228,7 @@ def _job_schemas(
                 argument.pop("default", None)
             if "required" not in schema:
                 schema["type"] = ["object", "null"]
-        schema.pop("title", None)
-        schemas[name] = _adapt(schema, namespace)
+        schemas[name] = _adapt(schema, namespace) | {"title": _title(name)}
     for model in models.values():
         is_closed = model.get("additionalProperties", True) is not True
         if is_closed and model.get("properties", {}).keys() - model.get("required", ()):

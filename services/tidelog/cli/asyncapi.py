@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import redirect_stdout
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -18,7 +18,7 @@ def asyncapi(
 ) -> None:
     """Print the AsyncAPI document of the topics, as JSON. Needs no connection.
 
-    With an application, it has the payload and the output of each job type.
+    With an application, it has the payload, the output and the declared options of each job type.
     """
     from pydantic import PydanticUndefinedAnnotation, PydanticUserError
     from pydantic_core import to_json
@@ -33,9 +33,10 @@ def asyncapi(
         with offline(), redirect_stdout(sys.stderr):  # the application may print when it is imported
             app = load_app(target)
             topics = app.settings.topics
+        jobs: dict[str, Any] = app.registry.catalog.job_types | {job.wire_name: job for job in app.registry}
         try:
             document = describe(
-                topics, list(app.registry), title=app.name or target, is_encrypted=app.encryption is not None
+                topics, list(jobs.values()), title=app.name or target, is_encrypted=app.encryption is not None
             )
         except (PydanticUserError, PydanticUndefinedAnnotation) as error:
             raise UsageError(f"pydantic cannot describe a type of {target}: {error.message}") from None
