@@ -15,10 +15,13 @@ from tidelog_events.identity import NOT_IN_KEY
 from tidelog_events.instants import to_seconds
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.key_texts import KeyBounds, KeyTemplate, parse_template
+from tidelog_events.options import OptionTrait, options_with
 from tidelog_events.template_values import TemplateValue, UnfitArgument, ValueReader, undescribed_value
 
-KEY_OPTIONS: Final = ("key", "unique_key", "concurrency_key", "order_key", "data_key")
-"""The options whose declaration is a template."""
+KEY_OPTIONS: Final = tuple(
+    name for name in options_with(OptionTrait.TEMPLATE) if name not in ("debounce", "tags")
+)
+"""The options whose declaration is just a template."""
 
 TextOf: TypeAlias = Callable[[str], str | None]
 """Gives the text of the value that templates call by this name. Raises `UnfitArgument`."""
@@ -111,10 +114,9 @@ class _Rules:
     def __init__(self, wire_name: str, declaration: JobTypeDeclaration) -> None:
         values = {value.name: value for value in declaration.values}
         self.constants: dict[str, Json] = {}
-        if declaration.priority is not None:
-            self.constants["priority"] = declaration.priority
-        if declaration.continue_on_failure:
-            self.constants["continue_on_failure"] = True
+        for option in options_with(OptionTrait.CONSTANT):
+            if (value := getattr(declaration, option)) is not None and value is not False:
+                self.constants[option] = value
         self.keys: list[tuple[str, _Template]] = []
         for option in KEY_OPTIONS:
             if (text := getattr(declaration, option)) is not None:

@@ -8,7 +8,7 @@ import ast
 import enum
 import inspect
 import re
-from annotationlib import Format
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
@@ -18,7 +18,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from textwrap import dedent
 from types import NoneType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 import tidelog
 
@@ -137,7 +137,7 @@ def _signature(documented: Any, name: str) -> str:
         parameter.replace(
             annotation=_source(parameter.annotation), default=_source_if_opaque(parameter.default)
         )
-        for parameter in signature.parameters.values()
+        for parameter in _spelt_out(documented, signature)
         if parameter.name not in _HIDDEN_PARAMETERS and not parameter.name.startswith("_")
     ]
     result = signature.return_annotation
@@ -152,6 +152,17 @@ def _signature(documented: Any, name: str) -> str:
         parts = "".join(f"    {part},\n" for part in _parts(parameters))
         line = f"{prefix}{name}(\n{parts}){returned}"
     return f"```python\n{line}\n```\n"
+
+
+def _spelt_out(documented: Any, signature: inspect.Signature) -> Iterator[inspect.Parameter]:
+    """The parameters. A class shows each of its `**options`, since the methods that take them refer to it."""
+    for parameter in signature.parameters.values():
+        if isinstance(documented, type) and str(parameter.annotation).startswith("Unpack["):
+            [options] = get_args(get_type_hints(documented.__init__)[parameter.name])  # type: ignore[misc]
+            for name, hint in get_annotations(options, format=Format.STRING).items():
+                yield inspect.Parameter(name, parameter.KEYWORD_ONLY, default=_Source("…"), annotation=hint)
+        else:
+            yield parameter
 
 
 def _parts(parameters: list[inspect.Parameter]) -> Iterator[str]:

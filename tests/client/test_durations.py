@@ -11,7 +11,7 @@ import pytest
 
 import tidelog
 from tidelog import App, JobContext, JobState, Retry, Signal
-from tidelog.client.building.job_options import JobOptions
+from tidelog.client.building.job_options import JobOptions, ScheduleOptions
 from tidelog.client.lists.job_query import BulkOptions
 from tidelog.testing import Harness, WorkerSettings
 
@@ -40,7 +40,7 @@ def public_parameters():
             inspect.signature(function)  # as frameworks call it: each name in an annotation must exist
             for parameter in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
                 yield f"{name}.{function.__name__}", parameter.name, str(parameter.annotation)
-    for options in (BulkOptions, JobOptions):
+    for options in (BulkOptions, JobOptions, ScheduleOptions):
         hints = get_annotations(options, format=Format.STRING)
         yield from ((options.__name__, key, hint) for key, hint in hints.items())
 

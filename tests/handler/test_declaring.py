@@ -1,12 +1,12 @@
 """Declaring schedules on an `App`."""
 
 from datetime import timedelta
-from inspect import signature
 from typing import Any
 
 import pytest
 
 from tidelog import App, CatchUp, InvalidCommand, Retry, Schedule, daily
+from tidelog.client.building.job_options import ScheduleOptions
 from tidelog.handler.signature import DefinitionError
 from tidelog_events.instants import SECOND, Micros
 from tidelog_events.retry import RetryPolicy
@@ -149,7 +149,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("option", [name for name in signature(Schedule).parameters if name != "schedule_id"])
+@pytest.mark.parametrize("option", ["cron", "job", "payload", *ScheduleOptions.__annotations__])
 def test_a_different_declaration_is_refused_with_its_difference(option: str) -> None:
     declaring = App()
     first = {"cron": "0 3 * * *", "job": "x", "payload": {"a": 1, "same": 0}, "expires_in": 60}

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
 from tidelog.client.building.debounce import Debounce, encoded_debounce
-from tidelog.client.building.job_options import PriorityName, TagLike, encoded_tags, priority_number
+from tidelog.client.building.job_options import PriorityName, TagLike, encoded_options, encoded_tags
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import InvalidCommand
@@ -16,6 +16,7 @@ from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_option
 from tidelog_events.identity import DEFAULT_QUEUE, QueueName
 from tidelog_events.instants import from_seconds
 from tidelog_events.jsontext import NULL, Json
+from tidelog_events.options import OptionTrait, options_with
 from tidelog_events.retry import DEFAULT_RETRY
 from tidelog_events.template_values import UnfitArgument
 from tidelog_events.wire import Tags
@@ -104,10 +105,12 @@ class DeclaredOptions:
 
     def _checked(self, given: TypeOptions) -> dict[str, Any]:
         """The options as fields of the declaration, once a job with all of them has proved to be valid."""
-        if "priority" in given:
-            self.constants["priority"] = priority_number(given["priority"])
-        if continues := given.get("continue_on_failure"):
-            self.constants["continue_on_failure"] = continues
+        constants = {
+            name: value for name, value in given.items() if name in options_with(OptionTrait.CONSTANT)
+        }
+        for name, value in encoded_options(constants).items():
+            if value is not None:
+                self.constants[name] = value
         declared: dict[str, Any] = dict(self.constants)
         example = dict(self.constants)
         for name in KEY_OPTIONS:

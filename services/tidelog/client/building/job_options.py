@@ -1,21 +1,22 @@
 """The options of a job: their types in Python, and their form in commands."""
 
 import reprlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final, Literal, TypeAlias, TypedDict, get_args
+from typing import Any, Final, Literal, TypeAlias, TypedDict, get_args
 
 from tidelog.client.building.checking import check_tags, check_time
-from tidelog.client.building.debounce import Debounce
+from tidelog.client.building.debounce import Debounce, encoded_debounce
 from tidelog.client.building.enqueue_hooks import merged_tags
 from tidelog.client.building.ids import now
 from tidelog.client.invalid import InvalidCommand
 from tidelog.retry import Retry
-from tidelog_events.instants import MAX_SECONDS, Instant, from_seconds, later
+from tidelog_events.instants import MAX_SECONDS, Instant, format_instant, from_seconds, later
 from tidelog_events.jsontext import Json
+from tidelog_events.options import DECLARED_OPTIONS
 from tidelog_events.spellings import in_seconds
-from tidelog_events.states import DependencyMode
+from tidelog_events.states import CatchUp, DependencyMode
 
 TagLike: TypeAlias = str | tuple[str, str] | Mapping[str, str]
 """A label, or a key with its value: `"urgent"`, `("customer", "42")`, `{"customer": "42"}`."""
@@ -42,25 +43,36 @@ class Signal:
     timeout: float | timedelta | None = None
 
 
-class _PlainOptions(TypedDict, total=False):
+class _TickOptions(TypedDict, total=False):
+    tags: Sequence[TagLike]
+    retry: Retry | None
+    priority: PriorityName | int | None
+    concurrency_key: KeyOption
+    expires_in: float | timedelta | None
+    cancel_at_deadline: bool
+
+
+class ScheduleOptions(_TickOptions, total=False):
+    """The keyword arguments of `Schedule`."""
+
+    time_zone: str | None
+    catch_up: CatchUp | str
+    no_overlap: bool
+
+
+class _PlainOptions(_TickOptions, total=False):
     queue: str | None
     delay: float | timedelta | None
     due: datetime | None
-    tags: Sequence[TagLike]
-    retry: Retry | None
     trace_context: str | None
-    priority: PriorityName | int | None
     signal: Signal | None
-    concurrency_key: KeyOption
     unique_key: KeyOption
     on_conflict: OnConflictName
     member_of: str | None
     order_key: KeyOption
     continue_on_failure: bool | None
     debounce: Debounce | Literal[False] | None
-    expires_in: float | timedelta | None
     deadline: datetime | None
-    cancel_at_deadline: bool
     data_key: KeyOption
 
 
@@ -94,6 +106,25 @@ class JobOptions(WorkflowJobOptions, FollowUpOptions, total=False):
     """The keyword arguments of `NewJob`."""
 
     key: KeyOption
+
+
+def encoded_options(given: Mapping[str, Any]) -> dict[str, Json]:
+    """The options of a job in the form of commands, except for its queue and its retry policy.
+
+    An option that changes nothing is left out, and one that removes a declared value is None.
+    """
+    options: dict[str, Json] = {}
+    for name, value in given.items():
+        if value is None or name in _ENCODED_ELSEWHERE:
+            continue
+        encoded = _ENCODERS[name](value) if name in _ENCODERS else value
+        if encoded is False and name in DECLARED_OPTIONS and name != "priority":  # each job has a priority
+            options[name] = None
+        elif name not in _DEFAULTS or encoded != _DEFAULTS[name]:
+            options[name] = encoded
+    if (due_time := due_instant(given.get("delay"), given.get("due"))) is not None:
+        options["due_time"] = format_instant(due_time)
+    return options
 
 
 def with_declared(own: Mapping[str, Json], declared: Mapping[str, Json]) -> dict[str, Json]:
@@ -150,3 +181,32 @@ def _encoded_tag(tag: TagLike) -> Json:
         return tag if isinstance(tag, str) else dict(tag)
     except TypeError, ValueError:
         raise InvalidCommand("tags", f'a tag is {tag!r}; it must be "label" or {{"key": "value"}}') from None
+
+
+def _distinct(parents: Sequence[str]) -> list[Json]:
+    if isinstance(parents, str):
+        raise InvalidCommand("parents", f"parents is {parents!r}; it must be a list: [{parents!r}]")
+    return list(dict.fromkeys(parents))
+
+
+_ENCODERS: Final[dict[str, Callable[[Any], Json]]] = {
+    "deadline": lambda deadline: format_instant(check_time("deadline", deadline)),
+    "debounce": lambda debounce: debounce if debounce is False else encoded_debounce(debounce),
+    "expires_in": in_seconds,
+    "on_conflict": lambda name: name.title().replace("_", ""),
+    "parents": lambda parents: _distinct(parents or ()),
+    "priority": priority_number,
+    "signal": encoded_signal,
+    "tags": lambda tags: encoded_tags(tags or ()),
+}
+"""For the options that have another form in commands."""
+_DEFAULTS: Final[dict[str, Json]] = {
+    "batch": False,
+    "cancel_at_deadline": False,
+    "mode": DependencyMode.ON_SUCCESS,
+    "on_conflict": "Reject",
+    "parents": [],
+    "tags": [],
+}
+"""The values besides None that change nothing."""
+_ENCODED_ELSEWHERE: Final = frozenset({"queue", "retry", "delay", "due"})

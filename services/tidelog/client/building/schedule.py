@@ -1,38 +1,27 @@
 """`Schedule`: enqueues jobs at the times of a cron expression."""
 
-from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
-from typing import Final
+from typing import Unpack
 from zoneinfo import ZoneInfo
 
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
-from tidelog.client.building.job_options import (
-    KeyOption,
-    PriorityName,
-    TagLike,
-    encoded_tags,
-    priority_number,
-    with_declared,
-)
+from tidelog.client.building.job_options import ScheduleOptions, encoded_options, with_declared
 from tidelog.client.building.job_request import JobRequest, request_of
 from tidelog.client.building.newjob import named_policy
 from tidelog.client.invalid import InvalidCommand, shown
-from tidelog.retry import Retry
 from tidelog_events.commands import PutSchedule
 from tidelog_events.cron import read_cron
 from tidelog_events.identity import QueueName, ScheduleId, queue_of
 from tidelog_events.jsontext import Json, loads
+from tidelog_events.options import NOT_IN_SCHEDULES
 from tidelog_events.specs import DEFAULT_PRIORITY
-from tidelog_events.spellings import expand_cron, in_seconds
+from tidelog_events.spellings import expand_cron
 from tidelog_events.states import CatchUp
 from tidelog_events.wire import to_wire
-
-_UNSUPPORTED: Final = ("unique_key", "debounce", "data_key")
-"""The declared options that engines cannot give to the job of a tick."""
 
 
 class Schedule:
@@ -51,7 +40,7 @@ class Schedule:
         time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`. The default is UTC,
             but a Django project with another `TIME_ZONE` must name one.
         catch_up: if an engine handles a tick more than a minute late, `Coalesce` all such ticks into
-            one job, or `Skip` them.
+            one job, which is the default, or `Skip` them.
         no_overlap: skip a tick while an earlier job of the schedule has not ended.
         tags: labels and key-value pairs of the jobs, at most 32.
         retry: overrides the handler's retry policy.
@@ -74,39 +63,30 @@ class Schedule:
         cron: str,
         job: JobRequest | str,
         payload: object = None,
-        *,
-        time_zone: str | None = None,
-        catch_up: CatchUp | str = CatchUp.COALESCE,
-        no_overlap: bool = False,
-        tags: Sequence[TagLike] = (),
-        retry: Retry | None = None,
-        priority: PriorityName | int | None = None,
-        concurrency_key: KeyOption = None,
-        expires_in: float | timedelta | None = None,
-        cancel_at_deadline: bool = False,
+        **options: Unpack[ScheduleOptions],
     ) -> None:
+        if unknown := options.keys() - ScheduleOptions.__optional_keys__:
+            raise TypeError(f"{min(unknown)!r} is not an option of a schedule")
         request = request_of(job, payload)
         self.has_secrets = request.has_secrets
+        time_zone = options.get("time_zone")
         self._has_time_zone = time_zone is not None
         time_zone = "UTC" if time_zone is None else time_zone
-        cron, policy = expand_cron(cron), named_policy(retry, request)
+        cron, policy = expand_cron(cron), named_policy(options.get("retry"), request)
         self._own: dict[str, Json] = {
             "schedule_id": schedule_id,
             "cron": cron,
             "time_zone": time_zone,
             "wire_name": request.wire_name,
             "payload": loads(request.payload),
-            "tags": encoded_tags(tags),
+            "tags": [],
             "retry": None if policy is None else to_wire(policy),
-            "catch_up": catch_up,
-            "no_overlap": no_overlap,
-            "expires_in": in_seconds(expires_in),
-            "cancel_at_deadline": cancel_at_deadline,
+            "catch_up": CatchUp.COALESCE,
+            "no_overlap": False,
+            "expires_in": None,
+            "cancel_at_deadline": False,
+            **encoded_options(options),
         }
-        if priority is not None:
-            self._own["priority"] = priority_number(priority)
-        if concurrency_key is not None:
-            self._own["concurrency_key"] = None if concurrency_key is False else concurrency_key
         self._fields = {"priority": DEFAULT_PRIORITY, **self._own}
         self._checked = self.command()
         if read_cron(cron, time_zone).next_after(now()) is None:
@@ -125,7 +105,7 @@ class Schedule:
                 f"{job.wire_name!r} has {job.queue!r}, and both need the same one. Call the schedule "
                 f"{job.queue}/{name}, or declare the job with queue={self.queue!r}",
             )
-        for option in _UNSUPPORTED:
+        for option in NOT_IN_SCHEDULES:
             if option in job.options:
                 raise InvalidCommand(
                     "wire_name",

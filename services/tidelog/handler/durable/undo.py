@@ -17,6 +17,7 @@ from tidelog_events.bounds import MAX_CALL_DEPTH
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.options import OptionTrait, options_with
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.step_notes import OperationKind
 from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, TryName, WaitKind
@@ -35,8 +36,7 @@ class RecordedUndo(Message, omit_defaults=True):
     options: dict[str, str | int | bool] | None = None
 
 
-_KEPT_OPTIONS: Final = ("priority", "concurrency_key", "order_key", "continue_on_failure", "data_key")
-"""The declared options that an undo gets. With the others, another job could keep it from running."""
+_KEPT_OPTIONS: Final = options_with(OptionTrait.IN_UNDOS)
 
 
 class UndoOperation(StrictOperation):
