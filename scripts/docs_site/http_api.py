@@ -43,7 +43,7 @@ _LIMITS: Final = f"""
 | array of jobs | {limits.MAX_BODY_BYTES / 2**20:g} MiB, {MAX_ATOMIC_JOBS:,} jobs | 413 |
 | time to send a body | {_BODY_SECONDS:g} s | 408 |
 | wrong tokens | {_MAX_FAILURES} a minute from one address | 429 |
-| open streams (`/api/v1/events` and live pages) | {MAX_STREAMS} in a process, \
+| open streams (`/api/v1/events`, live pages and requests with `wait`) | {MAX_STREAMS} in a process, \
 {MAX_USER_STREAMS} of one user or token | 503 |
 
 A request whose URL and headers together exceed {_MAX_HEAD_BYTES / 2**10:g} KiB gets a bare response with \

@@ -1,9 +1,9 @@
-"""Streams of server-sent events. They are limited in number, and end with their user's access."""
+"""Streams of server-sent events, and long polls. Both are limited in number, and need lasting access."""
 
 import asyncio
 import time
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import StreamingResponse
@@ -14,7 +14,7 @@ from tidelog.util.clock import cancel_and_wait, pause
 from tidelog.util.web_server import server_is_stopping
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
+    from collections.abc import AsyncGenerator, Coroutine, Iterator
 
     from starlette.requests import Request
     from starlette.types import Message, Receive, Scope, Send
@@ -25,6 +25,8 @@ MAX_USER_STREAMS: Final = 200
 """The limit for one user, so that nobody takes all streams. Users who have not signed in count as one."""
 STREAM_SECONDS: Final = 300.0
 """How long a stream lasts. The client then connects again."""
+MAX_POLL_SECONDS: Final = 50
+"""How long a request may wait. Many proxies give up after 60 seconds."""
 _CHECK_SECONDS: Final = 2.0
 """The interval between two checks of a stream's access, and the timeout of each."""
 _STOP_CHECK_SECONDS: Final = 0.1
@@ -88,14 +90,9 @@ class EventStream(StreamingResponse):
         with self._streams.admit(self._visit.access.name):
             await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
             # A task of its own watches the access, because sending blocks while a client does not read.
-            work = self._send_messages(send), self._watch_access(), self.listen_for_disconnect(receive)
-            tasks = [asyncio.create_task(each) for each in work]
-            try:
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                await cancel_and_wait(*tasks)
-            for task in done:
-                task.result()
+            await _until_first(
+                self._send_messages(send), self._watch_access(), self.listen_for_disconnect(receive)
+            )
             with suppress(OSError, TimeoutError):
                 async with asyncio.timeout(_CHECK_SECONDS):
                     await send(_body(b"", has_more=False))
@@ -119,6 +116,36 @@ class EventStream(StreamingResponse):
                 async with asyncio.timeout(_CHECK_SECONDS):
                     if await self._visit.identify() != self._visit.access:
                         return
+
+
+async def long_poll(request: Request, wait: Coroutine[None, None, None]) -> None:
+    """Let a request wait as a stream would: it is counted, and ends when the client or the monitor leaves.
+
+    Raises:
+        Problem: too many streams are open, or the user's access has changed meanwhile.
+    """
+    visit = visit_of(request)
+    streams: Streams = request.app.state.streams
+    with closing(wait), streams.admit(visit.access.name):
+        await _until_first(wait, streams.closed.wait(), _disconnect(request))
+    if await visit.identify() != visit.access:
+        raise Problem(401, "Your access has changed meanwhile.", headers={"WWW-Authenticate": "Bearer"})
+
+
+async def _disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+async def _until_first(*work: Coroutine[None, None, object]) -> None:
+    """Run coroutines until one has ended, and raise its error."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel_and_wait(*tasks)
+    for task in done:
+        task.result()
 
 
 def _body(data: bytes, *, has_more: bool) -> Message:

@@ -4,6 +4,7 @@ Each operation of the API is a tool with the same permissions. Its parameters co
 API, so a new operation is a new tool.
 """
 
+import asyncio
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -212,7 +213,9 @@ async def _call(
     status, parts = 500, []
 
     async def receive() -> Message:
-        return received.pop() if received else {"type": "http.disconnect"}
+        if not received:
+            await asyncio.Event().wait()  # this client never disconnects
+        return received.pop()
 
     async def send(message: Message) -> None:
         nonlocal status

@@ -1,6 +1,7 @@
 """What the API shows of single jobs, and of queues, schedules, workers, observers and the installation."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated, TypeVar
@@ -11,6 +12,7 @@ from starlette.responses import Response
 from tidelog.admin.doctor.engines import PartitionStatus
 from tidelog.admin.views import DoctorView, ObserverView, Time, history_view, job_view, schedule_view
 from tidelog.client.building.checking import check_job_id, check_schedule_id
+from tidelog.client.errors import WaitTimeout
 from tidelog.client.freshness import Writes
 from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.api.common import (
@@ -30,6 +32,7 @@ from tidelog.monitor.problems import Problem, no_such_job
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_errors
 from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view, visible
+from tidelog.monitor.streams import MAX_POLL_SECONDS, long_poll
 from tidelog.observer.status import observer_statuses
 from tidelog.util.clock import wall_clock
 from tidelog_events.identity import JobId, queue_of
@@ -60,9 +63,23 @@ async def _record(request: Request, job_id: JobId) -> JobRecord:
     return await _found(request, job_id, lambda tables: tables.job(job_id))
 
 
+async def _wait_for_end(request: Request, job_id: JobId, seconds: int) -> None:
+    client = await connections_of(request).client()
+    with suppress(WaitTimeout):
+        await client.wait(job_id, seconds)
+
+
 @V1.get("/jobs/{queue}/{key}", operation_id="job", responses=returns(JobRecord))
-async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
-    """A job.
+async def job(
+    queue: Queue,
+    key: Key,
+    request: Request,
+    access: Viewer,
+    wait: Annotated[
+        int, Query(ge=0, le=MAX_POLL_SECONDS, description="Wait up to so many seconds for the job to end.")
+    ] = 0,
+) -> Response:
+    """A job. With `wait`, its result.
 
     Its record, with `parents`, `children`, `last_error` and `purged_at`. The ETag is its `version`. Without
     the scope `sensitive`, payload and output are null, and `hidden` has their sizes in bytes. Errors
@@ -74,6 +91,9 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
         return job_view(await tables.diagnose(job_id, with_steps=False))
 
     view = await _found(request, job_id, read_view)
+    if wait:
+        await long_poll(request, _wait_for_end(request, job_id, wait))
+        view = await _found(request, job_id, read_view)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
 

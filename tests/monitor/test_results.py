@@ -1,0 +1,32 @@
+"""Waiting for the result of a job over HTTP."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.monitor.conftest import Site
+
+
+def test_a_request_waits_for_a_result_within_the_rights_of_its_token(site: Site) -> None:
+    address = "/api/v1/jobs/greetings/awaited"
+    with (
+        site.api("await-all", "all") as api,
+        site.api("await-view", "view:greetings") as viewer,
+        site.api("await-revoked", "all") as revoked,
+        ThreadPoolExecutor() as threads,
+    ):
+        job = {"job_id": "greetings/awaited", "wire_name": "greet", "payload": {"name": "ann"}}
+        assert api.post("/api/v1/jobs", json=job | {"due_time": "2100-01-01T00:00:00Z"}).is_success
+        assert viewer.get("/api/v1/jobs/waiting/late?wait=50").status_code == 403
+        assert viewer.get("/api/v1/jobs/greetings/absent?wait=50").status_code == 404
+        assert viewer.get(f"{address}?wait=51").status_code == 422
+
+        requests = [threads.submit(user.get, f"{address}?wait=50") for user in (api, viewer, revoked)]
+        assert viewer.get(f"{address}?wait=1").json()["state"] == "Scheduled"
+        assert not any(request.done() for request in requests)
+        tokens = site.installation.folder / "monitor.toml"
+        tokens.write_text(re.sub(r"\[tokens.await-revoked][^[]*", "", tokens.read_text()))
+        assert api.post(f"{address}/reschedule", json={"due_time": "2000-01-01T00:00:00Z"}).is_success
+        read, viewed, refused = (request.result() for request in requests)
+    assert (read.json()["state"], read.json()["output"]) == ("Succeeded", "hello ann")
+    assert (viewed.json()["state"], viewed.json()["output"]) == ("Succeeded", None)
+    assert refused.status_code == 401
