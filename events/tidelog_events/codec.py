@@ -17,6 +17,7 @@ from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.commands import Command
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import (
+    AnnouncementReply,
     AnyReply,
     CancelRequestedPush,
     ClaimReply,
@@ -53,6 +54,7 @@ REPLIES: Final[dict[str, type[Reply]]] = {
     "heartbeat": HeartbeatReply,
     "report": ReportReply,
     "trigger_schedule": TriggerReply,
+    "announce": AnnouncementReply,
     "declare_schedules": DeclarationReply,
     "declare_limits": LimitsReply,
     "retire_application": RetirementReply,

@@ -1,28 +1,67 @@
 """What the code of an application declares, as its workers announce it (docs/protocol/commands.md)."""
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from tidelog_events.bounds import MAX_SCHEMA_BYTES
+from tidelog_events.bounds import MAX_SCHEMA_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.fields import (
+    QUEUE,
+    SCHEDULE_ID,
     TAGS,
+    Field,
     InvalidValue,
     QueueField,
     json_within,
     list_of,
+    map_of,
     object_of,
     seconds,
     shared,
     text,
 )
-from tidelog_events.instants import Micros
+from tidelog_events.identity import QueueName, ScheduleId
+from tidelog_events.instants import SECOND, Micros
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.key_texts import parse_template
+from tidelog_events.limits import Limits
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
 from tidelog_events.specs import PriorityField
 from tidelog_events.template_values import TemplateValue
 from tidelog_events.wire import NO_TAGS, Tags
+
+USUAL_INTERVAL: Final = Micros(15 * SECOND)
+"""How often a partition hears from each of its workers, unless these are many."""
+LONGEST_INTERVAL: Final = Micros(300 * SECOND)
+"""How often a worker repeats its announcement if other commands show that it is alive, or nobody cares."""
+MAX_PART_BYTES: Final = 400_000
+MAX_PARTS: Final = 100
+MAX_ANNOUNCED_QUEUES: Final = 5_000
+"""So many of the longest names fit into a record beside a part."""
+
+_WIRE_NAME: Final = text(1, MAX_WIRE_NAME_CHARS)
+
+
+def _map_by(key: Field, what: str, cls: type[msgspec.Struct]) -> Field:
+    """An object whose keys are valid values of a field."""
+
+    def check_keys(values: dict[str, object]) -> dict[str, object]:
+        for name in values:
+            try:
+                key.read(name)
+            except InvalidValue as error:
+                raise InvalidValue(f"has a key that is no {what}: it {error.message}") from None
+        return values
+
+    return map_of(object_of(cls)).then(check_keys, propertyNames=key.schema)
+
+
+LimitsByQueue: TypeAlias = Annotated[
+    dict[QueueName, Limits],
+    _map_by(QUEUE, "queue name", Limits).described(
+        "The limits by queue. A queue without limits has an empty object."
+    ),
+]
 
 
 def _check_template(template: str) -> str:
@@ -74,3 +113,18 @@ class JobTypeDeclaration(msgspec.Struct, frozen=True, gc=False, omit_defaults=Tr
     arguments_schema: _SchemaField = NULL
     result_schema: _SchemaField = NULL
     encrypted: bool = False
+
+
+class WorkerDeclaration(msgspec.Struct, gc=False, omit_defaults=True):
+    """What the code of a worker declares in all partitions, or one part of that.
+
+    `job_types` are those of its handlers, by wire name. It also runs the `other_handlers`, which belong to no
+    application. `schedules` has only ids: the worker sends a `put_schedule` for each.
+    """
+
+    job_types: Annotated[
+        dict[str, JobTypeDeclaration], _map_by(_WIRE_NAME, "wire name", JobTypeDeclaration)
+    ] = {}
+    other_handlers: Annotated[tuple[str, ...], list_of(_WIRE_NAME)] = ()
+    limits: LimitsByQueue = {}
+    schedules: Annotated[tuple[ScheduleId, ...], list_of(SCHEDULE_ID)] = ()

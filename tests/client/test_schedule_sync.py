@@ -51,7 +51,7 @@ async def test_rejected_schedule_is_logged_and_the_others_are_put(
 ) -> None:
     rejected = FromMars("billing/odd", "0 3 * * *", "send-invoice")
     async with at_work(putting := sync(log, rejected, NIGHTLY)):
-        await until(putting.in_place.is_set)
+        await until(lambda: putting.is_in_place)
     assert list(engine.schedules) == ["billing/nightly"]
     assert "An engine rejected the schedule billing/odd" in caplog.text
     assert "Mars/Phobos" in caplog.text

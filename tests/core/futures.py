@@ -28,9 +28,10 @@ _LATER = 15 * 24 * 3_600 * SECOND
 
 
 def forget_what_no_takeover_keeps(state: PartitionState) -> None:
-    """Drop the parked claims, watches, next calls and turns of keys (docs/protocol/index.md)."""
+    """Drop the parked claims, watches, next calls, turns of keys and silences (docs/protocol/index.md)."""
     state.next_calls.clear()
     state.watches.clear()
+    state.roster.reindex(was_whole=state.roster.is_whole)
     for queue in list(state.parking.queues.values()):
         for parked in list(queue.parked.values()):
             state.parking.unpark(queue, parked)

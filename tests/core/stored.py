@@ -24,7 +24,7 @@ from tidelog.roles.engine.store import Store
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import LAST_INSTANT, Instant
-from tidelog_events.transitions import JobEvent, Transition
+from tidelog_events.transitions import JobEvent, RosterEvent, Transition
 
 NO_LIMIT = 1 << 40
 
@@ -70,6 +70,10 @@ def delayed_events(position: bytes | None, events: Iterable[Transition]) -> Iter
 
 def events_of(decision: Decision) -> list[Transition]:
     return [output for output in decision.outputs if isinstance(output, Transition)]
+
+
+def events_without_roster(decision: Decision) -> list[Transition]:
+    return [event for event in events_of(decision) if not isinstance(event, RosterEvent)]
 
 
 class _Log:

@@ -55,11 +55,11 @@ def test_each_entity_has_one_entry_until_it_is_gone() -> None:
         limit("r", 2),
         put_schedule("q/s", "0 3 * * *"),
     )
-    assert set(stored.changelog) == {"q/a", "q", "r", "%q/s", "@position"}
+    assert set(stored.changelog) == {"q/a", "q", "r", "%q/s", "~@w", "@position"}
     run(stored, 1, report("w", success("q/a")), resume("q"), limit("r", None), remove_schedule("q/s"))
-    assert set(stored.changelog) == {"q/a", "@position"}
+    assert set(stored.changelog) == {"q/a", "~@w", "@position"}
     run(stored, 11)
-    assert set(stored.changelog) == {"@position"}
+    assert set(stored.changelog) == {"~@w", "@position"}
 
 
 def test_a_job_that_went_to_the_end_of_its_line_stays_there_after_a_takeover() -> None:
@@ -93,7 +93,7 @@ def test_only_a_release_by_an_order_key_writes_no_entry() -> None:
         stored.commit(now=now)
         stored.events += events_of(decide(stored.state, parse_command(command), now, (0,)))
     stored.commit(now=now)
-    assert set(stored.changelog) == {"q/first", "q/child", "@position"}
+    assert set(stored.changelog) == {"q/first", "q/child", "~@w", "@position"}
     assert decode_job(stored.changelog["q/child"]).state is JobState.SCHEDULED
     jobs = stored.state.jobs
     assert jobs["q/next"].state is JobState.SCHEDULED
@@ -133,7 +133,7 @@ def test_droppable_fields_of_a_later_release_are_ignored() -> None:
     )
     receive(stored.state, link, Instant(0))
     stored.commit()
-    assert {key[0] for key in stored.changelog} == {here, "@", "%", "?", ">"}
+    assert {key[0] for key in stored.changelog} == {here, "@", "%", "?", ">", "~"}
 
     def extended(value: WireObject) -> WireObject:
         parts = {name: extended(value[name]) for name in ("command", "retry", "message") if value.get(name)}

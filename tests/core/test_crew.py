@@ -431,19 +431,20 @@ def test_the_failures_of_a_type_that_is_still_down_do_not_put_off_the_trial_of_a
     assert site.claim("second", 10) == [mails[1]]
 
 
-def test_a_worker_whose_rest_is_over_is_not_named_while_it_waits_for_a_trial():
+def test_a_worker_whose_rest_is_over_is_named_for_only_a_minute_while_it_waits_for_a_trial():
     """A claim may get all jobs of a small bad import, and the next job of that type may come in a week."""
     site = Site()
     site.enqueue("import", 10, retry={"max_attempts": 1})
     site.break_worker("unlucky")
     site.enqueue("send")
     site.end("other", playing.success, site.claim("other"))
-    [state] = site.script._replay._installation._partitions  # noqa: SLF001
+    site.do({"type": "publish_roster"})
     named = []
-    for site.now in 0, 1:
-        site.claim("unlucky")
-        named.append(list(state.rests))
-    assert named == [[("q", "unlucky", "import")], []]
+    for site.now in 0, 1, 31, 61:
+        site.do(playing.heartbeat("other"))
+        events = site.do(playing.claim("q", "unlucky")).transitions
+        named += [(site.now, each["type"], each["worker_id"], each["job_type"]) for each in events]
+    assert named == [(0, "worker_resting", "unlucky", "import"), (61, "worker_resumed", "unlucky", "import")]
 
 
 def test_a_rest_holds_jobs_back_so_that_the_queue_does_not_look_empty(backlog):

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from tests.core import playing
-from tests.core.stored import ArchivedPartition, StoredPartition, events_of
+from tests.core.stored import ArchivedPartition, StoredPartition, events_without_roster
 
 from tidelog.core.changelog import JobIndex
 from tidelog.core.decide import decide, fire_timers
@@ -20,18 +20,18 @@ def test_no_overdue_job_starts_while_many_are_cancelled_step_by_step(fair):
 
     def do(command, now=deadline):
         decision = decide(state, parse_command(command), now, (state.sequence,))
-        return [(event.TYPE, event.job_id) for event in events_of(decision)]
+        return [(event.TYPE, event.job_id) for event in events_without_roster(decision)]
 
     decide(state, parse_command({"type": "set_fairness", "queue": "q", "fair": fair}), Instant(0), ())
     for number in range(1_500):
         do(playing.enqueue(f"q/{number}", expires_in=5), Instant(0))
     do(playing.enqueue("q/in-time", expires_in=6), Instant(0))
-    cancelled = events_of(fire_timers(state, deadline, limit=100))
+    cancelled = events_without_roster(fire_timers(state, deadline, limit=100))
     assert len(cancelled) == 100
     assert do(playing.claim("q", "w", max_jobs=9)) == []  # a claim takes a bounded time, too
     assert do(playing.claim("q", "w", max_jobs=9)) == [("leased", "q/in-time")]
     while state.next_timer() <= deadline:
-        cancelled += events_of(fire_timers(state, deadline, limit=100))
+        cancelled += events_without_roster(fire_timers(state, deadline, limit=100))
     assert [event.job_id for event in cancelled] == [f"q/{number}" for number in range(1_500)]
 
 
@@ -51,8 +51,8 @@ def fail_with_an_undo(state):
 
 
 def at_the_deadline(state):
-    assert not events_of(fire_timers(state, Instant(DEADLINE - 1)))
-    return [event.TYPE for event in events_of(fire_timers(state, DEADLINE))]
+    assert not events_without_roster(fire_timers(state, Instant(DEADLINE - 1)))
+    return [event.TYPE for event in events_without_roster(fire_timers(state, DEADLINE))]
 
 
 @pytest.fixture

@@ -4,15 +4,13 @@ import json
 import random
 
 import pytest
-from tests.core.stored import StoredPartition
+from tests.core.stored import StoredPartition, events_without_roster
 
-from tidelog.core.changelog import restore
-from tidelog.core.decide import decide
+from tidelog.core.decide import decide, fire_timers
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.state.retention import Retention
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
-from tidelog_events.transitions import ConcurrencyLimitSet, Leased, Transition
+from tidelog_events.transitions import ConcurrencyLimitSet, Leased
 
 
 class Site:
@@ -26,11 +24,18 @@ class Site:
         return [(each.at // SECOND, each.limit) for each in self.events if type(each) is ConcurrencyLimitSet]
 
     def do(self, second, kind, **fields):
+        state = self.partition.state
+        while (due := state.next_timer()) is not None and due <= second * SECOND:
+            self.events += events_without_roster(fire_timers(state, due))
         command = parse_command({"type": kind, **fields})
-        decision = decide(self.partition.state, command, Instant(second * SECOND), (0,))
-        self.events += [each for each in decision.outputs if isinstance(each, Transition)]
+        decision = decide(state, command, Instant(second * SECOND), (0,))
+        self.events += events_without_roster(decision)
         self.partition.commit()
         return next(each.answer for each in decision.outputs if isinstance(each, OutgoingReply))
+
+    def restart(self, second):
+        self.partition.restart()
+        self.events += events_without_roster(fire_timers(self.partition.state, Instant(second * SECOND)))
 
     def declare(self, second, application=None, **limits):
         return self.do(second, "declare_limits", actor=application, queues={"q": limits})
@@ -58,7 +63,7 @@ def test_a_rolling_deploy_changes_the_limit_once(seed, new):
     takeover = rng.randint(0, 900)
     for second, limit in sorted(old_rounds + new_rounds, key=lambda each: each[0]):
         if takeover is not None and second >= takeover:
-            site.partition.restart()
+            site.restart(second)
             takeover = None
         site.declare(second, limit=limit)
     first, (second, limit) = site.changes
@@ -76,9 +81,9 @@ def test_a_takeover_keeps_declarations_overrides_and_tokens():
     site.declare(0, limit=9, key_limit=1, rate=rate)
     for _ in range(2):
         site.do(0, "enqueue", queue="q", wire_name="work")
-    site.do(0, "claim", queue="q", worker_id="w", max_jobs=2)
+    site.do(0, "claim", queue="q", worker_id="w", max_jobs=2, lease_seconds=600)
     assert type(site.events[-1]) is Leased
-    site.partition.restart()
+    site.restart(5)
     site.events.clear()
     for second in range(10, 70, 10):
         site.declare(second, limit=9, key_limit=3, rate=rate)
@@ -93,11 +98,11 @@ def test_the_state_stays_small_if_each_of_many_short_workers_declares_another_li
     site = Site()
     for number in range(1, 3_000):
         site.declare(number * 900, limit=number)
-    assert len(json.loads(site.partition.changelog["q"])["declarations"]) == 6  # a minute of rounds
-    for second in range(3_000 * 900, 3_000 * 900 + 60, 10):
+    assert len(json.loads(site.partition.changelog["q"])["declarations"]) == 2
+    for second in range(3_000 * 900, 3_000 * 900 + 30, 10):
         site.declare(second)
     assert "q" not in site.partition.changelog
-    assert not site.partition.state.silences
+    assert len(site.partition.state.roster.members) == 1
 
 
 def test_an_override_without_a_limit_outlasts_a_rollback_to_code_without_declarations():
@@ -106,7 +111,7 @@ def test_an_override_without_a_limit_outlasts_a_rollback_to_code_without_declara
     site.do(1, "set_concurrency_limit", queue="q", limit=None)
     for second in range(10, 100, 10):
         site.declare(second)
-    site.partition.restart()
+    site.restart(100)
     site.declare(100, limit=5)
     assert site.changes == [(0, 5), (1, None)]
 
@@ -116,11 +121,11 @@ def test_another_application_ends_no_declaration_even_after_a_takeover():
     site.declare(0, "app shop", limit=1)
     for second in range(0, 600, 10):
         if second == 300:
-            site.partition.restart()
+            site.restart(second)
         assert site.declare(second, "app news", limit=7).stricter == ("app shop",)
     for second in range(600, 670, 10):
         assert site.declare(second, "app shop", limit=3).stricter == ()
-    assert site.changes == [(0, 1), (660, 3)]
+    assert site.changes == [(0, 1), (600, 3)]
 
 
 def test_an_application_does_not_take_along_the_equal_declaration_of_another():
@@ -132,14 +137,14 @@ def test_an_application_does_not_take_along_the_equal_declaration_of_another():
     assert site.changes == [(0, 1)]
 
 
-@pytest.mark.parametrize(("claimed", "changes"), [(True, [(0, 1)]), (False, [(0, 1), (70, None)])])
+@pytest.mark.parametrize(("claimed", "changes"), [(True, [(0, 1)]), (False, [(0, 1), (65, None)])])
 def test_a_declaration_that_the_last_release_has_stored_belongs_to_whoever_repeats_it(claimed, changes):
     site = Site()
     site.declare(0, "app shop", limit=1)
     entry = json.loads(site.partition.changelog["q"])
     del entry["_applications"]
     site.partition.changelog["q"] = json.dumps(entry).encode()
-    site.partition.state = restore(site.partition.changelog.items(), 0, 1, Retention()).state
+    site.restart(5)
     if claimed:
         site.declare(5, "app shop", limit=1)
     for second in range(10, 200, 10):
@@ -152,19 +157,19 @@ def test_retiring_an_application_ends_only_its_own_limits_and_keeps_overrides():
     site.declare(0, "app shop", limit=1, key_limit=1)
     site.declare(0, "app news", limit=7)
     site.do(0, "set_key_limit", queue="q", limit=2)
-    assert site.retire(60, "app shop").queues == ("q",)
-    for second in range(70, 200, 10):
+    assert site.retire(75, "app shop").queues == ("q",)
+    for second in range(80, 200, 10):
         site.declare(second, "app news", limit=7)
-    assert site.changes == [(0, 1), (60, 7)]
+    assert site.changes == [(0, 1), (75, 7)]
     assert site.partition.state.settings["q"].key_limit == 2
     assert site.retire(200, "app shop").queues == ()
 
 
-def test_an_application_is_not_retired_within_a_minute_of_its_declaration_or_of_a_takeover():
+def test_an_application_is_not_retired_while_its_worker_may_be_alive():
     site = Site()
     site.declare(0, "app shop", limit=1)
     assert site.retire(59, "app shop").may_run
-    site.partition.restart()
+    site.restart(1_000)
     assert site.retire(1_000, "app shop").may_run
     assert site.changes == [(0, 1)]
     assert site.retire(1_060, "app shop").queues == ("q",)
@@ -188,4 +193,4 @@ def test_workers_whose_actors_name_no_application_count_as_one():
     for second in range(10, 100, 10):
         site.declare(second, None, limit=3)
     assert site.retire(200, "app").queues == ("q",)
-    assert site.changes == [(0, 1), (60, 3), (200, None)]
+    assert site.changes == [(0, 1), (75, 3), (200, None)]

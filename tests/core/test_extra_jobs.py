@@ -2,7 +2,7 @@
 
 import pytest
 from tests.core.playing import claim, enqueue, limit, pause, report, resume, success
-from tests.core.stored import StoredPartition, events_of
+from tests.core.stored import StoredPartition, events_without_roster
 
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.decision import Decision
@@ -37,11 +37,11 @@ class Backlog(StoredPartition):
 
     def do(self, seconds: float, command: WireObject) -> Decision:
         decision = decide(self.state, parse_command(command), at(seconds), (self.state.sequence,))
-        self.events += events_of(decision)
+        self.events += events_without_roster(decision)
         return decision
 
     def released_by(self, seconds: float) -> list[str]:
-        events = events_of(fire_timers(self.state, at(seconds)))
+        events = events_without_roster(fire_timers(self.state, at(seconds)))
         self.events += events
         return [event.job_id for event in events if getattr(event, "unstarted", False)]
 
@@ -94,7 +94,7 @@ def test_a_restored_state_holds_releases_and_counts_as_the_old_one(written_by: f
 
 def test_a_claim_without_an_id_gets_no_extra_jobs() -> None:
     decision = Backlog().do(0, claim("q", "v", prefetch=2, start_within=0.5))
-    assert [event.job_id for event in events_of(decision)] == ["q/3"]
+    assert [event.job_id for event in events_without_roster(decision)] == ["q/3"]
 
 
 def test_a_job_that_came_with_a_slot_is_never_released_as_an_extra_job() -> None:

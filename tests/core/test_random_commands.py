@@ -177,6 +177,7 @@ def durable_parts(state: PartitionState) -> object:
         {name: (queue.leased, queue.granted) for name, queue in state.queues.items() if queue.leased},
         {name: keys for name, queue in state.queues.items() if (keys := listed(queue.unique))},
         (state.settings, state.schedules, state.keys, state.key_buckets),
+        (state.roster.members, state.roster.declarations, state.job_types),
         {parent_id: set(children) for parent_id, children in state.waiting_by_parent.items()},
         state.retained.references,
         (state.sequence, state.now),

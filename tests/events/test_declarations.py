@@ -41,7 +41,8 @@ EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in
 OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
     - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
-    - {"declare_schedules", "declare_handlers", "withdraw_claims", "declare_limits", "publish_roster"}
+    - {"declare_schedules", "declare_handlers", "withdraw_claims", "declare_limits"}
+    - {"announce", "publish_roster"}
     - {"reset_limits", "retire_application"}  # only clients send them, and the audit has what they change
 )
 JOB_FIELDS = {

@@ -7,7 +7,9 @@ from tests.integration.foreign import CommandSender, Json, TopicReader
 
 
 def key_of(event: Json) -> str:
-    """The key of the event's record: the job, the schedule or the queue (docs/protocol/log.md)."""
+    """The key of the event's record: its job, schedule or queue, or the roster (docs/protocol/log.md)."""
+    if event["type"].startswith(("worker_", "job_type_", "roster_")):
+        return "@roster"
     if event["type"].startswith("schedule_"):
         return str(event["schedule_id"])
     return str(event.get("job_id", event["queue"]))

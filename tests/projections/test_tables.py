@@ -365,6 +365,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "reset_limits",  # the audit has each limit that it changes
         "declare_handlers",
         "publish_roster",
+        "announce",
         "withdraw_claims",
     }
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers

@@ -5,12 +5,14 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import fields
 
-from tidelog.core.changelog import _Position
+from tidelog.core.changelog import _AS_BUCKETS, _Position
 from tidelog.core.entry_versions import DROPPABLE, FEATURES, Feature, structs_in
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.wire import Message
 
-ENTITIES = [_Position, *(table.cls for table in PartitionState(0, partitions=1).tables)]
+TABLES = PartitionState(0, partitions=1).tables
+# The last release deletes the entries that are stored as buckets.
+ENTITIES = [_Position, *(table.cls for table in TABLES if table.prefix not in _AS_BUCKETS)]
 # Those of 0.12.0, the last release that ignores unknown fields. Never add to this file.
 OLD_FIELDS = set(Path(__file__).with_name("stored_fields.txt").read_text().split())
 

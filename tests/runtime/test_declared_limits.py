@@ -9,11 +9,8 @@ from tests.one_process import OnRealLog
 from tests.providers.waiting import until
 
 from tidelog import App
-from tidelog.core.state import silences
 from tidelog.log.address import open_log
-from tidelog.roles.worker import queue_limits
 from tidelog_events.commands import DeclareLimits
-from tidelog_events.instants import SECOND
 from tidelog_events.limits import Limits
 from tidelog_projections.projection import Projection
 
@@ -86,10 +83,7 @@ async def test_limits_hold_from_the_first_job_and_restarts_change_nothing(site, 
     assert (await mail_row(site), await leased_mails(site)) == (before, 2)
 
 
-async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_none(site, monkeypatch):
-    monkeypatch.setattr(queue_limits, "_INTERVAL", 0.1)
-    monkeypatch.setattr(silences, "LONGEST_SILENCE", 2 * SECOND)
-
+async def test_the_limit_of_a_canary_ends_although_the_other_workers_declare_none(site):
     async def has_limit(expected):
         return (await mail_row(site)).get("concurrency_limit") == expected
 

@@ -8,7 +8,8 @@ from tests.one_process import OnRealLog
 from tests.providers.waiting import until
 
 from tidelog import App
-from tidelog.roles.worker import declarations
+from tidelog_events.commands import Announce
+from tidelog_events.identity import partition_of
 
 PARTITIONS = 3
 OLD = {"a/nightly", "b/hourly"}
@@ -18,12 +19,6 @@ OLD = {"a/nightly", "b/hourly"}
 @pytest.fixture
 def installed_schemas():
     return ["log", "tables"]
-
-
-@pytest.fixture(autouse=True)
-def _short_rounds(monkeypatch):
-    monkeypatch.setattr(declarations, "_INTERVAL", 0.1)
-    monkeypatch.setattr(declarations, "_QUIET_ROUNDS", 5)
 
 
 @pytest.fixture
@@ -70,20 +65,21 @@ async def test_the_schedule_of_a_canary_ends_although_the_others_had_none_in_its
         await until_schedules(site, OLD)
 
 
-async def test_a_worker_that_was_taken_for_gone_puts_its_schedules_again(site, monkeypatch):
-    send, silenced = declarations._send, []  # noqa: SLF001
-
-    async def unless_silenced(producer, records, seconds):
-        await send(
-            producer, [each for each in records if not silenced or b"nightly" not in each.value], seconds
-        )
-
-    monkeypatch.setattr(declarations, "_send", unless_silenced)
+async def test_a_worker_that_was_taken_for_gone_puts_its_schedules_again(site):
     async with worker(site, OLD):
-        await until(lambda: site.sql("SELECT FROM tidelog.schedules WHERE queue = 'a'"), BOUND)
+        await until_schedules(site, OLD)
+        [(old,)] = await site.sql("SELECT DISTINCT worker_id FROM tidelog.roster")
         async with worker(site, {"b/hourly", "f/new"}):
             await until_schedules(site, {*OLD, "f/new"})
-            silenced.append(True)
+            gone = Announce(
+                partition=partition_of("a", PARTITIONS),
+                queues=("a",),
+                worker_id=old,
+                application="app shop",
+                digest="-",
+                leaves=True,
+            )
+            await site.client.execute(gone)
             await until_schedules(site, {"b/hourly", "f/new"})
-            silenced.clear()
+            await site.client.enqueue("report-a", queue="a")  # its watch is answered, so it claims
             await until_schedules(site, {*OLD, "f/new"})

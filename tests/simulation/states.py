@@ -8,15 +8,16 @@ from tests.core.futures import copy_of, first_difference
 from tests.core.log_checker import fields_of
 from tests.core.stored import delayed_events
 from tests.simulation.machine import replaced
+from tests.simulation.roster import differences_of_roster
 
-from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key, restore
+from tidelog.core.changelog import _AS_BUCKETS, POSITION_KEY, _Bucket, decode_job, is_job_key, restore
 from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, id_digest
 from tidelog.core.state.journal import Journal
 from tidelog_events.record import RECORD_FIELDS
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.wire import derive, encode
+from tidelog_events.wire import decode, derive, encode
 from tidelog_projections.tables.fold import Changes, JobChange
 
 
@@ -88,7 +89,7 @@ def differences_from_log(state, fold):
     tables = [table for table in state.tables if table is not state.jobs and table.prefix != PURGED_JOBS]
     found = {f"{table.prefix}{key}": encode(entity) for table in tables for key, entity in table.items()}
     entries = {
-        key: value
+        key: bytes(decode(_Bucket, value).entry) if key[:2] in _AS_BUCKETS else value
         for key, value in fold.entries.items()
         if not (is_job_key(key) or key == POSITION_KEY or key.startswith(PURGED_JOBS))
     }
@@ -96,6 +97,7 @@ def differences_from_log(state, fold):
         for key in table.changed.keys() - table.keys():
             entries.pop(f"{table.prefix}{key}", None)
     yield from _differences(where, found, entries)
+    yield from differences_of_roster(state, fold.events)
 
 
 def has_uncommitted_fields(state, fold):

@@ -36,7 +36,7 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Se
 from tidelog_events.instants import Instant
 from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import JobEvent
-from tidelog_events.wire import Message, MessageT, Unreadable, decode
+from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
 
 POSITION_KEY: Final = "@position"
 ANY_JOB: Final = "queue/job"
@@ -49,6 +49,8 @@ _SUBJECTS: Final = {
     REMOTE_DEPENDENTS: "the dependency",
 }
 """What users know an entry as, by the prefix of its key."""
+_AS_BUCKETS: Final = {"~@": "the worker", "~&": "the declaration", "~$": "the job type"}
+"""The same for the entries that are stored as a `_Bucket`."""
 _REMEMBERED_MARKS: Final = 1_000
 _SKIPPED_NUMBERS: Final = 1_000_000_000
 
@@ -135,7 +137,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
         overtaken: as in `InputPositions`. A release that drops it decides these commands again.
         zones: the release of the time zone database that the next ticks were computed with.
         first_dirty: the first event that the entries of jobs may lack. None if they lack no event.
-        is_roster_whole: as in `Roster`. None if the engine keeps no roster, as that of 0.12.0.
+        is_roster_whole: as in `PartitionRoster`. None if the engine keeps no roster, as that of 0.12.0.
     """
 
     sequence: Sequence
@@ -204,9 +206,33 @@ def take_changes(state: PartitionState) -> list[Change]:
         for key in table.changed:
             entity = table.get(key)
             assert type(entity) is not ColdJob  # noqa: S101  its entry would lose the payload
-            changes.append(Change(f"{table.prefix}{key}", None if entity is None else encode_entry(entity)))
+            value = None if entity is None else encode_entry(entity)
+            if value is not None and table.prefix in _AS_BUCKETS:
+                value = _as_bucket(f"{table.prefix[1:]}{key}", value)
+            changes.append(Change(f"{table.prefix}{key}", value))
         table.changed.clear()
     return changes
+
+
+class _Bucket(Message, tag_field="version", tag=1):
+    """The form in which the entries of the roster and of declarations are stored.
+
+    No user chooses them, so 0.12.0 must start with them. But it takes an entry of an unknown kind for the
+    settings of a queue, and its rebuild would list that queue. So they look like the full token bucket of a
+    concurrency key, which that release deletes at once.
+    """
+
+    name: str
+    limit: int = 1
+    window: int = 1
+    burst: int = 1
+    units: int = 1_000_000
+    at: Instant = Instant(0)
+    entry: msgspec.Raw
+
+
+def _as_bucket(name: str, entry: bytes) -> bytes:
+    return encode(_Bucket(name=name, entry=msgspec.Raw(entry)))
 
 
 def position_change(state: PartitionState, positions: InputPositions) -> Change:
@@ -225,7 +251,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         last_command=positions.last_command,
         last_link=positions.last_link,
         overtaken=positions.overtaken,
-        is_roster_whole=True,
+        is_roster_whole=None if state.roster.needs_reset else state.roster.is_whole,
     )
     return Change(POSITION_KEY, encode_entry(position))
 
@@ -440,10 +466,17 @@ def restore(
     if archive is not None:
         state.failed.update(archive.count_failed())
     positions: InputPositions | None = None
+    is_roster_whole: bool | None = True
     by_prefix: dict[str, Table[Any, Any]] = {table.prefix: table for table in state.tables if table.prefix}
     for key, value in entries:
         if key == POSITION_KEY:
-            positions = _restore_position(state, value)
+            position = _restore_position(state, value)
+            positions, is_roster_whole = position.inputs, position.is_roster_whole
+            continue
+        if key[:2] in _AS_BUCKETS:
+            table = by_prefix[key[:2]]
+            entity = _decode(table.cls, key, bytes(_decode_unchecked(_Bucket, key, value).entry))
+            table[table.key(entity)] = entity
             continue
         if key[0] not in by_prefix and _queue_in(key) is None:
             raise _refusal(key, value, unknown_kind(value))
@@ -454,6 +487,7 @@ def restore(
         table[table.key(entity)] = entity
     state.dirty.recover(list(events))
     _rebuild_indexes(state)
+    state.roster.reindex(was_whole=is_roster_whole)
     _find_cascades(state)
     state.jobs.loaded_bytes = 0
     return Restored(state, positions)
@@ -468,14 +502,14 @@ def _decode_cold(key: str, raw: bytes) -> Job | ColdJob:
     return _decode_unchecked(Job, key, raw) if job.state is LEASED else job
 
 
-def _restore_position(state: PartitionState, raw: bytes) -> InputPositions:
+def _restore_position(state: PartitionState, raw: bytes) -> _Position:
     position = _decode(_Position, POSITION_KEY, raw)
     state.sequence = position.sequence
     state.now = position.now
     state.next_pending_number = position.next_pending_number
     state.terms = position.terms
     state.schedule_index.release = position.zones
-    return position.inputs
+    return position
 
 
 def _decode(cls: type[MessageT], key: str, raw: bytes) -> MessageT:
@@ -514,6 +548,8 @@ def _subject(key: str, raw: bytes) -> str:
     """What an entry is about, for a message."""
     if key == POSITION_KEY:
         return "the position"
+    if key[:2] in _AS_BUCKETS:
+        return f"{_AS_BUCKETS[key[:2]]} {key[2:]}"
     if key[0] in _SUBJECTS:
         return f"{_SUBJECTS[key[0]]} {key[1:]}"
     if not is_job_key(key):
@@ -543,6 +579,9 @@ def _rebuild_indexes(state: PartitionState) -> None:
     state.key_buckets.reindex()
     for schedule in state.schedules.values():
         state.schedule_index.timers.set(schedule.schedule_id, schedule.next_due)
+        if schedule.declared_by is not None:
+            state.schedule_index.declared.add(schedule.schedule_id)
+    state.job_types.reindex()
     _index_pending(state)
 
 

@@ -2,6 +2,9 @@
 
 `tidelog replay` and the test harness use this in place of engines and a log. Messages between partitions
 arrive immediately, unless the caller sets a delay.
+
+Scripts and tests name events by their sequence, and are about jobs. So a partition writes the events of its
+roster only once it has got `publish_roster`.
 """
 
 from collections import deque
@@ -59,6 +62,8 @@ class Installation:
             PartitionState(Partition(number), partitions, retention or Retention(), now=now)
             for number in range(partitions)
         ]
+        for state in self._partitions:
+            state.roster.is_published = False
         self._timers: dict[Partition, Instant] = {}
         self._changed = {state.partition for state in self._partitions}
         self._now = now

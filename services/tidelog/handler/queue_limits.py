@@ -1,4 +1,4 @@
-"""The limits that an application declares for its queues. `roles/worker/queue_limits.py` sends them."""
+"""The limits that an application declares for its queues. Its workers announce them."""
 
 import logging
 from collections.abc import Collection, Mapping

@@ -1,12 +1,11 @@
 """Creates and updates the schedules that a worker's application declares.
 
-An equal definition changes nothing, so any number of workers can put it. `roles/worker/declarations.py` has
-the schedules removed that no worker declares.
+An equal definition changes nothing, so any number of workers can put it. The worker announces their ids, so
+that engines remove the schedules that no worker declares.
 """
 
 import asyncio
 import logging
-import threading
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import Final
@@ -35,7 +34,7 @@ class ScheduleSync:
         first_delay: seconds before the first retry. Delays double up to a minute.
 
     Attributes:
-        in_place: set once all of them have been put.
+        is_in_place: whether all of them have been put.
     """
 
     def __init__(
@@ -49,15 +48,13 @@ class ScheduleSync:
     ) -> None:
         self.declared = {schedule.schedule_id: schedule for schedule in schedules}
         self.actor = actor_of(name)
-        self.in_place = threading.Event()
+        self.is_in_place = False
         self._missing = dict(self.declared)
         self._open_client = open_client
         self._timeout = timeout
         self._backoff = Backoff(first_delay, _LAST_DELAY)
         self._wake = asyncio.Event()
         self._calls: CallQueue | None = None
-        if not self.declared:
-            self.in_place.set()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Work until `stop` is set. A schedule that an engine rejects is logged, and not retried."""
@@ -95,8 +92,8 @@ class ScheduleSync:
         failures = [result for result in results if isinstance(result, BaseException)]
         if failures:
             raise failures[0]
-        if not self.in_place.is_set():
-            self.in_place.set()
+        if not self.is_in_place:
+            self.is_in_place = True
             _logger.info("Declared schedules in place: %d", len(self.declared))
 
     async def _put_one(self, client: Client, schedule: Schedule) -> None:

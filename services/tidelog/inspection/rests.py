@@ -7,7 +7,8 @@ from typing import Final, Self
 import msgspec
 
 from tidelog.core.changelog import POSITION_KEY
-from tidelog.core.state.crew import ALL_TYPES, Rests
+from tidelog.core.state.crew import ALL_TYPES
+from tidelog.core.state.partition import PartitionState
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Log, Record, TopicPartition
 from tidelog.log.tail import newest_records
@@ -46,8 +47,10 @@ class Rest(msgspec.Struct, frozen=True):
         return [msgspec.convert(each, cls) for each in msgspec.json.decode(text)]
 
 
-def rest_headers(rests: Rests) -> tuple[tuple[str, bytes], ...]:
+def rest_headers(state: PartitionState) -> tuple[tuple[str, bytes], ...]:
     """The headers for the record of a position."""
+    members = state.roster.members.values()
+    rests = {(queue, each.worker_id, name): state.now for each in members for queue, name in each.rests}
     if not rests:
         return ()
     return (

@@ -24,11 +24,11 @@ from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.settings import Duration, Settings, settings_with_store
+from tidelog.testing.announcement import announce
 from tidelog.testing.assertions import Assertions, without_waiting
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
-from tidelog.testing.queue_limits import declare_limits
 from tidelog.testing.simulation import Simulation
 from tidelog.testing.topics import SinkRecord, VirtualTopics
 from tidelog.util.transactions import follow
@@ -202,7 +202,7 @@ class Harness(Assertions):
         self.enqueue_hooks = app.registry.catalog.enqueue_hooks
         self._topics = VirtualTopics(app.registry, self._simulation.engine, self._simulation.client)
         self._has_outbox = outbox
-        declare_limits(self._simulation.engine, app, worker)
+        announce(self._simulation.engine, app, worker)
         if schedules:
             self._put_schedules()
         self._replaced_clients: dict[App, Client | None] = {}

@@ -68,15 +68,7 @@ class VirtualWorker:
             wait_seconds=settings.wait_seconds or _WAIT_SECONDS,
             max_hanging=sys.maxsize,  # no supervisor would restart the harness
         )
-        self._driver = Driver(
-            WORKER_ID,
-            WORKER_ID,
-            settings,
-            policy,
-            engine.partitions,
-            retries=registry.retries,
-            may_crash=False,
-        )
+        self._driver = Driver(WORKER_ID, WORKER_ID, settings, policy, engine.partitions, may_crash=False)
         self._runner = Runner(
             registry,
             worker_id=WORKER_ID,

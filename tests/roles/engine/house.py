@@ -187,11 +187,11 @@ class House:
         return Counter(reply["command_id"] for reply in await self.replies() if reply["type"] != "hello")
 
     async def transitions(self, partition: int = 0) -> list[WireObject]:
-        """The events of a partition."""
+        """The events of a partition, except those of its roster."""
         records = await read_to_end(self.log, self.topics.transitions, partition)
         events = [orjson.loads(record.value or b"") for record in records]
         assert [event["sequence"] for event in events] == list(range(len(events)))
-        return events
+        return [event for event, record in zip(events, records, strict=True) if record.key != b"@roster"]
 
     async def steps(self, partition: int = 0) -> list[str]:
         """The events of a partition, each as `type subject`."""
@@ -209,9 +209,9 @@ class House:
         await reader.close()
 
     async def state(self, partition: int = 0) -> dict[str, bytes]:
-        """The newest value of each key in the state of a partition."""
+        """The newest value of each key in the state of a partition, except those of its workers."""
         newest = fold(await read_to_end(self.log, self.topics.state, partition))
-        return {(key or b"").decode(): value for key, value in newest.items()}
+        return {key.decode(): value for key, value in newest.items() if key and not key.startswith(b"~@")}
 
     async def until_entry(self, key: str) -> bytes:
         """Wait for an entry of the state. Those of new jobs are written after a minute."""
@@ -244,4 +244,4 @@ def _queue(command: WireObject) -> str:
 
 
 def _step(event: WireObject) -> str:
-    return f"{event['type']} {event.get('job_id') or event['queue']}"
+    return f"{event['type']} {event.get('job_id') or event.get('queue')}"

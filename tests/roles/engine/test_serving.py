@@ -23,14 +23,14 @@ async def test_commands_lead_to_events_state_and_replies(house: House) -> None:
         assert granted["jobs"][0]["job_id"] == "q/a"
         house.clock.advance(5)
         reported = await house.ask(report("w", success("q/a", output=[1]), command_id="3"))
-        assert (reported["results"], reported["sequence"]) == (["Applied"], 2)
+        assert (reported["results"], reported["sequence"]) == (["Applied"], 3)
         await house.send({**pause("q"), "reply_to": None})
         await house.until_step("queue_paused q")
     assert await house.reply_counts() == {"1": 1, "2": 1, "3": 1}
     assert await house.steps() == ["enqueued q/a", "leased q/a", "succeeded q/a", "queue_paused q"]
     assert (await house.transitions())[2]["at"] == time_of(5)
     events = await read_to_end(house.log, house.topics.transitions)
-    assert [record.key for record in events] == [b"q/a", b"q/a", b"q/a", b"q"]
+    assert [record.key for record in events] == [b"q/a", b"@roster", b"q/a", b"q/a", b"q"]
     state = await house.state()
     assert set(state) == {"@position", "q", "q/a"}
     job = orjson.loads(state["q/a"])

@@ -15,12 +15,15 @@ import orjson
 
 from tidelog.core.decision import OutgoingReply
 from tidelog.core.installation import Installation
+from tidelog.roles.worker.announcement import Announcement
+from tidelog.roles.worker.driver.announcer import Announcer
 from tidelog.roles.worker.driver.driver import Driver
 from tidelog.roles.worker.driver_port import Answered, Appended, Drain, Ended, LeaseKey, Start
 from tidelog.roles.worker.outcomes import returned, succeeded
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.codec import decode_reply, encode_command, encode_reply
 from tidelog_events.commands import Claim, Failure
+from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.replies import Grant
@@ -80,11 +83,23 @@ class Fleet:
         self.due, self.started, self.ran_on, self.waits = {}, {}, {}, {}
         self._agenda, self._numbers = [], itertools.count()
 
-    def add_worker(self, declared, *, job_types=("job",), until_empty=False, max_jobs=None, **settings):
+    def add_worker(
+        self, declared, *, job_types=("job",), announces=True, until_empty=False, max_jobs=None, **settings
+    ):
         name, settings = f"w{len(self.workers)}", WorkerSettings(**settings)
         policy = settings.policy(tuple(declared))
+        handlers = dict.fromkeys(job_types, JobTypeDeclaration(policy.queues[0]))
+        announcement = Announcement.of(None, handlers, {})
+        announcer = Announcer(announcement, name, policy.queues, settings.concurrency, PARTITIONS, print)
         driver = Driver(
-            name, name, settings, policy, PARTITIONS, max_jobs, until_empty=until_empty, job_types=job_types
+            name,
+            name,
+            settings,
+            policy,
+            PARTITIONS,
+            max_jobs,
+            until_empty=until_empty,
+            announcer=announcer if announces else None,
         )
         worker = FleetWorker(
             name, driver, policy.queues, settings.concurrency, job_types, free_since=self.now

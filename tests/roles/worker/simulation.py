@@ -39,7 +39,6 @@ from tidelog_events.replies import (
     Result,
     RowResult,
 )
-from tidelog_events.retry import RetryPolicy
 
 PARTITIONS = 4
 WORKER = WorkerId("worker-1")
@@ -54,7 +53,6 @@ class Simulation:
     Args:
         policy: other queues.
         max_jobs: after how many jobs it retires.
-        retries: the retry policies of its handlers.
         hard_timeout: see `WorkerLimits`.
         settings: those of `WorkerSettings`.
 
@@ -68,7 +66,6 @@ class Simulation:
         self,
         policy: DispatchPolicy | None = None,
         max_jobs: int | None = None,
-        retries: dict[str, RetryPolicy] | None = None,
         *,
         hard_timeout: bool = False,
         **settings: Any,
@@ -81,7 +78,6 @@ class Simulation:
             policy or Strict(["q"]),
             PARTITIONS,
             max_jobs,
-            retries,
             hard_timeout=hard_timeout,
         )
         self.now = 1_000.0

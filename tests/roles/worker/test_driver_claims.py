@@ -7,15 +7,13 @@ from collections.abc import Iterator
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 from tests.roles.worker.simulation import Simulation, granting, id_of
 
 from tidelog.roles.worker.dispatch import Strict, Weighted
-from tidelog.roles.worker.driver_port import Answered, SendFailed, Unconfirmed
+from tidelog.roles.worker.driver_port import SendFailed, Unconfirmed
 from tidelog_events.commands import Claim, Report
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import Grant
-from tidelog_events.retry import RetryPolicy
 
 
 def slots(sim: Simulation) -> list[tuple[str, int, float]]:
@@ -122,20 +120,6 @@ def test_a_claim_that_the_log_has_not_confirmed_is_repeated_2_s_after_its_wait(w
     assert not sim.sent
     sim.advance(0.1)
     assert (slots(sim), watched(sim)) == (([], [("q", 15.0)]) if wait_seconds else ([("q", 1, 0)], []))
-
-
-def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:
-    policies = {"charge": RetryPolicy(1)}
-    sim = Simulation(retries=policies)
-    first = sim.claim()
-    assert first.policies == policies
-    sim.grant(first, sim.job("a"))
-    assert (sim.claim().policies, sim.claim().policies_id) == (None, first.policies_id)
-    sim.step(Answered(replace(granting(sim.claim()).answer, needs_policies=True)))
-    assert sim.claim().policies == policies
-    sim.take_over()
-    assert sim.watches[0].policies == policies
-    assert Simulation(retries={"charge": RetryPolicy(2)}).claim().policies_id != first.policies_id
 
 
 def test_with_a_high_concurrency_a_backlog_is_claimed_and_reported_in_two_halves() -> None:

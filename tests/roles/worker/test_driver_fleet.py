@@ -327,7 +327,7 @@ def test_a_released_job_reaches_a_worker_that_is_slower_than_the_others(lateness
 
 
 def test_a_job_that_is_released_again_and_again_delays_others_by_less_than_a_second():
-    fleet = idle_fleet(4, named(2), wait_seconds=0)
+    fleet = idle_fleet(4, named(2), wait_seconds=0, announces=False)
     fleet.enqueue("q0", job_type="new")
     while len(fleet.released) < 17:
         fleet.run(0.01)

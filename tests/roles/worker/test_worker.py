@@ -17,7 +17,6 @@ from tidelog.handler.context import JobContext
 from tidelog.inspection.active_workers import active_workers
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
 from tidelog.roles.worker import stalls
-from tidelog.roles.worker.driver import claims
 from tidelog.roles.worker.driver_port import Began
 from tidelog.roles.worker.pump import Pump
 from tidelog.roles.worker.registry import JobRegistry
@@ -315,7 +314,7 @@ async def test_a_worker_without_a_free_slot_counts_as_busy_in_all_its_queues(
     async def slow() -> None:
         await release.wait()
 
-    monkeypatch.setattr(claims, "_WATCH_SECONDS", 0.05)
+    monkeypatch.setattr("tidelog.core.rules.roster.USUAL_INTERVAL", 50_000)
     installation.job(slow)
     commands = TopicPartition(TOPICS.commands, partition_of("other", PARTITIONS))
     async with installation.running_worker(queues=("default", "other"), concurrency=1) as worker:

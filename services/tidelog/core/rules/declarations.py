@@ -1,117 +1,85 @@
-"""Keeps the schedules of an application as its running code declares them (docs/how-to/schedules.md).
+"""Keeps the limits, schedules and job types of an application as its running code declares them.
 
-A schedule belongs to whoever has put it last, and stores which workers of that application declare it. It is
-removed when one of these workers declares others, and none that declares this one is left. So during a
-rolling deploy the schedules of both versions exist, and an application without workers keeps all that it has.
-A paused schedule stays, since it creates no jobs, and would come back without its pause.
+One rule holds for all three: a declaration ends when no live worker declares it, and a live worker of the
+same application speaks for its subject. So it outlasts a time without workers, and no other application ends
+it.
 
-The definition is that of the newest worker that declares the schedule. Whenever that may no longer hold, the
-engine asks this worker to put the schedule again.
+| subject             | who speaks for it                     | while workers differ, this applies |
+|---------------------|---------------------------------------|------------------------------------|
+| a queue's limits    | the workers that serve the queue      | the strictest value of each limit  |
+| a schedule          | all workers of the application        | that of the newest worker          |
+| a job type          | the workers that have its handler     | that of the newest worker          |
+
+`queue_limits.py` and `declared_schedules.py` apply it to the first two.
 """
 
-from typing import Final
-
-from tidelog.core.decision import Decision, Rules
-from tidelog.core.rules.schedules import emit_change
-from tidelog.core.state.declarers import Declarers
+from tidelog.core.decision import Decision
+from tidelog.core.rules.declared_schedules import review_schedules
+from tidelog.core.rules.queue_limits import review_limits
+from tidelog.core.state.declarations import JobTypeEntry
 from tidelog.core.state.partition import PartitionState
-from tidelog.core.state.schedule_index import ScheduleEntry
-from tidelog_events.commands import DeclareSchedules
-from tidelog_events.identity import ScheduleId, WorkerId
-from tidelog_events.replies import DeclarationReply, Result
-from tidelog_events.transitions import ScheduleRemoved
+from tidelog.core.state.roster import Declared
+from tidelog_events.declarations import JobTypeDeclaration
+from tidelog_events.identity import WorkerId
+from tidelog_events.transitions import JobTypeDeclared, JobTypeEnded
+from tidelog_events.wire import derive
 
 
-def declare_schedules(decision: Decision, command: DeclareSchedules) -> None:
-    """Note what a worker declares, and remove the schedules that no worker declares any more."""
-    state, application, worker_id = decision.state, command.application, command.worker_id
-    declarers, undeclared = _declarers_of(state, application), state.schedule_index.undeclared
-    for schedule in filter(None, map(state.schedules.get, command.schedules)):
-        if _owns(command, schedule) and worker_id not in (schedule.declared_by or ()):
-            schedule.declared_by = [*(schedule.declared_by or ()), worker_id]
-            state.schedules.changed[schedule.schedule_id] = None
-            declarers.schedules.add(schedule.schedule_id)
-    if command.leaves:
-        _forget(state, application, worker_id)
-        decision.reply(command, Result.OK, DeclarationReply)
-        return
-    if declarers.schedules:  # elsewhere, workers never say that they leave, so their entries would pile up
-        state.declared_at[application, None] = decision.now
-        for silent in declarers.hear(worker_id):
-            _forget(state, application, silent)
-    others = [
-        each
-        for each in schedules_of(state, application)
-        if _owns(command, each) and worker_id not in (each.declared_by or ())
-    ]
-    removed = tuple(each.schedule_id for each in others if not (each.declared_by or each.paused))
-    for schedule_id in removed:
-        emit_change(decision, ScheduleRemoved, schedule_id, application)
-    undeclared.update(removed)
-    decision.reply(
-        command,
-        Result.OK,
-        DeclarationReply,
-        missing=tuple(each for each in command.schedules if _must_put(state, worker_id, each)),
-        removed=removed,
-        others=len(others) - len(removed),
+def review(decision: Decision, *changed: Declared | None, replies_to: WorkerId | None = None) -> None:
+    """Apply the rule to what a worker has begun or ceased to declare. `replies_to` gets a reply anyway."""
+    declared = list(filter(None, changed))
+    for queue, application in sorted(
+        {(queue, each.application) for each in declared for queue in each.limits}
+    ):
+        review_limits(decision, queue, application)
+    for application in sorted({each.application for each in declared}):
+        _review_application(decision, application, replies_to)
+
+
+def review_all(decision: Decision) -> None:
+    """Apply the rule to all that has waited for the roster to be whole."""
+    declared = decision.state.roster.declared
+    review(decision, *(declared[each] for each in sorted(declared)))
+
+
+def _review_application(decision: Decision, application: str, replies_to: WorkerId | None) -> None:
+    state = decision.state
+    review_schedules(decision, application, replies_to)
+    for wire_name, declaration in live_job_types(state, application).items():
+        before = state.job_types.named(wire_name).get(application)
+        if before is not declaration and before != declaration:
+            entry = JobTypeEntry(application=application, wire_name=wire_name, declaration=declaration)
+            _put_job_type(decision, entry, before)
+    if state.roster.is_whole and any(state.roster.of_application(application)):
+        forget_unused_code(state, application)
+
+
+def live_job_types(state: PartitionState, application: str) -> dict[str, JobTypeDeclaration]:
+    """The job types that live workers of an application declare, each as the newest one does."""
+    newest_first = dict.fromkeys(
+        each.code for _, each in state.roster.of_application(application) if each.code
     )
+    return {name: each for code in reversed(newest_first) for name, each in code.job_types.items()}
 
 
-def _must_put(state: PartitionState, worker_id: WorkerId, schedule_id: ScheduleId) -> bool:
-    """Whether a worker that declares a schedule must put it again."""
-    schedule = state.schedules.get(schedule_id)
-    if schedule is None:
-        return schedule_id in state.schedule_index.undeclared
-    if schedule_id in state.schedule_index.confirmed or schedule.declared_by is None:
-        return False
-    if not schedule.declared_by:  # the workers of another application have put it, and are gone
-        return True
-    return schedule.declared_by[-1] == worker_id
+def forget_unused_code(state: PartitionState, application: str) -> None:
+    """Delete the announced declarations of an application that no member has."""
+    declarations = state.roster.declarations
+    used = {each.digest for each in state.roster.members.values()}
+    for _, part in sorted(declarations.items()):
+        if part.application == application and part.digest not in used:
+            declarations.remove(part)
 
 
-def forget_dead_worker(state: PartitionState, worker_id: WorkerId) -> None:
-    """A worker's process has died, so there is no need to wait for its silence."""
-    for application in sorted({each.application for each in state.schedules.values() if each.declared_by}):
-        _forget(state, application, worker_id)
+def _put_job_type(decision: Decision, entry: JobTypeEntry, before: JobTypeDeclaration | None) -> None:
+    state = decision.state
+    state.job_types.put(entry)
+    if before is not None and state.owns(before.queue) and not state.owns(entry.declaration.queue):
+        decision.publish(derive(JobTypeEnded, entry, **decision.event_fields()))
+    publish_job_type(decision, entry)
 
 
-def _owns(command: DeclareSchedules, schedule: ScheduleEntry) -> bool:
-    """Applications without a name cannot be told apart, so each owns only the schedules of its job types."""
-    has_type = command.job_types is None or f"{schedule.queue}/{schedule.wire_name}" in command.job_types
-    return has_type and schedule.application == command.application
-
-
-def _forget(state: PartitionState, application: str, worker_id: WorkerId) -> None:
-    _declarers_of(state, application).forget(worker_id)
-    for schedule in schedules_of(state, application):
-        if schedule.declared_by and worker_id in schedule.declared_by:
-            state.schedule_index.confirmed.discard(schedule.schedule_id)
-            schedule.declared_by.remove(worker_id)
-            state.schedules.changed[schedule.schedule_id] = None
-
-
-def _declarers_of(state: PartitionState, application: str) -> Declarers:
-    """Only the first call for an application visits all schedules, of which clients may have put many."""
-    known = state.schedule_index.declarers
-    if application not in known:
-        own = [each for each in state.schedules.values() if _was_declared(each, application)]
-        workers = (worker for each in own for worker in each.declared_by or ())
-        known[application] = Declarers((each.schedule_id for each in own), workers)
-    return known[application]
-
-
-def schedules_of(state: PartitionState, application: str) -> list[ScheduleEntry]:
-    """The schedules that workers of an application have declared."""
-    declarers = _declarers_of(state, application)
-    existing = filter(None, map(state.schedules.get, sorted(declarers.schedules)))
-    own = [each for each in existing if _was_declared(each, application)]
-    declarers.schedules = {each.schedule_id for each in own}
-    return own
-
-
-def _was_declared(schedule: ScheduleEntry, application: str) -> bool:
-    return schedule.declared_by is not None and schedule.application == application
-
-
-RULES: Final[Rules] = {DeclareSchedules: declare_schedules}
+def publish_job_type(decision: Decision, entry: JobTypeEntry) -> None:
+    """Write the event of a job type, if this partition has its queue."""
+    if decision.state.owns(entry.declaration.queue):
+        decision.publish(derive(JobTypeDeclared, entry, **decision.event_fields()))

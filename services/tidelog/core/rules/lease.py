@@ -64,12 +64,12 @@ def save_cursor(decision: Decision, job: Job, command: Heartbeat | Report, curso
 def heartbeat(decision: Decision, command: Heartbeat) -> None:
     """Renew the leases that the worker still holds. The reply says for each row whether it was renewed."""
     expiry = later(decision.now, command.lease_seconds)
+    decision.state.roster.hear(command.worker_id, decision.now)
     rows: list[LeaseResult] = []
     for row in command.leases:
         job = leased_job(decision, command.worker_id, row)
         if job is not None:
             renew(decision, job, command, expiry, row.progress, row.notes)
-            decision.state.queues[job.queue].crew.note_life(command.worker_id, decision.now)
             if row.cursor is not UNSET:
                 save_cursor(decision, job, command, row.cursor)
         rows.append(

@@ -50,6 +50,7 @@ _MAX_MESSAGES: Final = 100
 
 def report(decision: Decision, command: Report) -> None:
     """Apply the outcomes in order, each with its cascade. A rejected one does not affect the others."""
+    decision.state.roster.hear(command.worker_id, decision.now)
     _apply_rows(command, [], {}, decision)
 
 

@@ -7,16 +7,17 @@ for never has that event.
 """
 
 from collections.abc import Collection
+from itertools import starmap
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.queue_control import await_extra_jobs
-from tidelog.core.state.entities import LimitsDeclaration
-from tidelog.core.state.silences import Silences
+from tidelog.core.state.entities import LimitsDeclaration, QueueSettings
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.roster import Declared
 from tidelog_events.commands import (
-    DeclareLimits,
     QueueCommand,
     ResetLimits,
     SetConcurrencyLimit,
@@ -25,9 +26,9 @@ from tidelog_events.commands import (
     SetKeyRateLimit,
     SetRateLimit,
 )
-from tidelog_events.identity import QueueName, actor_of, application_in
+from tidelog_events.identity import QueueName
 from tidelog_events.limits import UNLIMITED, LimitName, Limits, LimitValue, Rate, overridden, strictest
-from tidelog_events.replies import LimitsReply, Result
+from tidelog_events.replies import Result
 from tidelog_events.transitions import (
     ConcurrencyLimitSet,
     FairnessSet,
@@ -36,53 +37,80 @@ from tidelog_events.transitions import (
     LimitsDeclared,
     RateLimitSet,
 )
+from tidelog_events.wire import encode
 
 
-def declare_limits(decision: Decision, command: DeclareLimits) -> None:
-    """Note what a worker declares for the queues that it serves, and end the declarations that are silent."""
-    application = actor_of(application_in(command.actor))
-    limited = 0
-    stricter: set[str] = set()
-    for queue, limits in sorted(command.queues.items()):
-        declarations = _hear(decision, command, application, queue, limits)
-        if declarations:
-            limited += 1
-        for owner, other in declarations:
-            if owner is not None and owner != application and strictest([limits, other]) != limits:
-                stricter.add(owner)
-    decision.reply(command, Result.OK, LimitsReply, limited=limited, stricter=tuple(sorted(stricter)))
-
-
-def _hear(
-    decision: Decision, command: DeclareLimits, application: str, queue: QueueName, limits: Limits
-) -> tuple[LimitsDeclaration, ...]:
-    """Count the declaration of one queue. Returns all that the queue has afterwards."""
+def review_limits(decision: Decision, queue: QueueName, actor: str) -> None:
+    """Apply the rule of `declarations.py` to the limits of a queue."""
     state = decision.state
-    before = state.settings[queue].declarations if queue in state.settings else ()
-    if not before and limits == UNLIMITED:
-        return ()
-    state.declared_at[application, queue] = decision.now
-    # An engine that is behind may take minutes between two rounds of a worker, so its own clock will not do.
-    at = decision.now if command.sent_at is None else min(command.sent_at, decision.now)
-    if queue not in state.silences:
-        state.silences[queue] = Silences(before)
-    declarations = state.silences[queue].hear(application, limits, at)
-    if not declarations:
-        del state.silences[queue]
-    if declarations != before:
-        set_declarations(decision, queue, declarations, command.actor)
-    return declarations
+    settings = state.settings.get(queue)
+    live = _live_declarations(state, queue)
+    new = [each for each in live if each.limits != UNLIMITED]
+    if settings is None and not new:
+        return
+    before = () if settings is None else settings.declarations
+    kept = [each for each in before if not _has_ended(each, live, is_whole=state.roster.is_whole)]
+    set_declarations(decision, queue, tuple(dict.fromkeys([*kept, *new])), actor)
+
+
+def _live_declarations(state: PartitionState, queue: QueueName) -> list[LimitsDeclaration]:
+    """The different limits of the live workers that speak for a queue, even if they declare none."""
+    speakers = (each for each in state.roster.declared.values() if queue in each.limits)
+    different = {(each.application, each.limits[queue]) for each in speakers}
+    return sorted(starmap(LimitsDeclaration, different), key=encode)
+
+
+def _has_ended(declaration: LimitsDeclaration, live: list[LimitsDeclaration], *, is_whole: bool) -> bool:
+    if declaration.application is None:  # any application may be its owner
+        return any(is_whole or each.limits == declaration.limits for each in live)
+    return (
+        is_whole
+        and declaration not in live
+        and any(each.application == declaration.application for each in live)
+    )
 
 
 def set_declarations(
     decision: Decision, queue: QueueName, declarations: tuple[LimitsDeclaration, ...], actor: str | None
 ) -> None:
     """Store the declarations of a queue, and put their strictest values into effect."""
-    settings = decision.state.queue(queue).settings
-    settings.declarations = declarations
-    decision.state.save_settings(settings)
+    state = decision.state
+    settings = state.queue(queue).settings
+    if declarations != settings.declarations:
+        settings.declarations = declarations
+        state.save_settings(settings)
     overrides = overridden(settings.limits, settings.declared, settings.overrides)
+    # If an operator has lifted a limit, that outlasts a rollback to code which declares none.
+    needless = [
+        name for name in overrides if settings.limits.value_of(name) and _is_agreed(state, settings, name)
+    ]
+    overrides = tuple(name for name in overrides if name not in needless)
     _apply(decision, queue, strictest(settings.declared_limits), overrides, actor)
+
+
+def _is_agreed(state: PartitionState, settings: QueueSettings, name: LimitName) -> bool:
+    """Whether a limit has its declared value, and would keep it if a rollout were aborted."""
+    value = settings.limits.value_of(name)
+    if value != strictest(settings.declared_limits).value_of(name):
+        return False
+    declarations = [*settings.declarations, *_live_declarations(state, settings.name)]
+    differing = {each.application for each in declarations if each.limits.value_of(name) != value}
+    is_unanimous = not declarations or any(each.application not in differing for each in declarations)
+    return is_unanimous and state.roster.whole_at is None
+
+
+def stricter_applications(state: PartitionState, declared: Declared | None) -> tuple[str, ...]:
+    """The other applications that declare stricter limits for a queue of a worker."""
+    if declared is None:
+        return ()
+    found = {
+        owner
+        for queue, limits in declared.limits.items()
+        if queue in state.settings
+        for owner, other in state.settings[queue].declarations
+        if owner is not None and owner != declared.application and strictest([limits, other]) != limits
+    }
+    return tuple(sorted(found))
 
 
 def reset_limits(decision: Decision, command: ResetLimits) -> None:
@@ -131,12 +159,14 @@ def set_fairness(decision: Decision, command: SetFairness) -> None:
 
 
 def _override(decision: Decision, command: QueueCommand, name: LimitName, value: LimitValue) -> None:
-    """Set a limit for an operator. The declared value ends the override."""
+    """Set a limit for an operator. A value on which the workers agree ends the override."""
     settings = decision.state.queue(command.queue).settings
     limits = replace(settings.limits, **{name.value: value})
     _emit_limit(decision, command.queue, name, limits, command.actor, keeps_tokens=False)
-    others = [each for each in settings.overrides if each is not name]
-    overrides = overridden(limits, settings.declared, others)
+    recorded = [each for each in settings.overrides if each is not name]
+    if not _is_agreed(decision.state, settings, name):
+        recorded.append(name)
+    overrides = overridden(limits, settings.declared, recorded)
     _record_origins(decision, command.queue, settings.declared, overrides, command.actor)
     decision.reply(command, Result.OK)
 
@@ -199,7 +229,6 @@ def _record_origins(
 
 
 RULES: Final[Rules] = {
-    DeclareLimits: declare_limits,
     ResetLimits: reset_limits,
     SetConcurrencyLimit: set_concurrency_limit,
     SetKeyLimit: set_key_limit,

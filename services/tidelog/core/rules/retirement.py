@@ -3,45 +3,56 @@
 Only an application's own workers end its declarations, so without them an operator has to.
 """
 
+from typing import Final
+
 from tidelog.core.decision import Decision
-from tidelog.core.rules.declarations import schedules_of
+from tidelog.core.rules.declarations import forget_unused_code, live_job_types
+from tidelog.core.rules.declared_schedules import remove_undeclared, schedules_of
 from tidelog.core.rules.queue_limits import set_declarations
-from tidelog.core.rules.schedules import emit_change
-from tidelog.core.state.silences import LONGEST_SILENCE
 from tidelog_events.commands import RetireApplication
-from tidelog_events.identity import QueueName
 from tidelog_events.replies import Result, RetirementReply
-from tidelog_events.transitions import ScheduleRemoved
+from tidelog_events.transitions import JobTypeEnded
+from tidelog_events.wire import derive
+
+_MAX_LISTED_TYPES: Final = 1_000
 
 
 def retire_application(decision: Decision, command: RetireApplication) -> None:
-    """End the limits and remove the schedules that an application has declared, and no longer repeats.
+    """End the limits, schedules and job types of an application that none of its live workers declares.
 
-    Each queue counts by itself, because an application that still runs may have stopped serving it.
+    Each counts by itself, because an application that still runs may have passed some of them to another.
     """
     state, application = decision.state, command.application
     limited = sorted(name for name, each in state.settings.items() if application in each.applications)
-    queues = [each for each in limited if _is_silent(decision, application, each)]
+    scheduled = [each.schedule_id for each in schedules_of(state, application)]
+    typed = [entry for _, entry in sorted(state.job_types.items()) if entry.application == application]
+    if state.roster.whole_at is not None:
+        decision.reply(command, Result.OK, RetirementReply, may_run=bool(limited or scheduled or typed))
+        return
+
+    live = [each for _, each in state.roster.of_application(application)]
+    queues = [queue for queue in limited if all(queue not in each.limits for each in live)]
     for queue in queues:
         others = tuple(each for each in state.settings[queue].declarations if each.application != application)
-        state.silences.pop(queue, None)
         set_declarations(decision, queue, others, command.actor)
-    declared = [each.schedule_id for each in schedules_of(state, application)]
-    schedules = declared if _is_silent(decision, application, None) else []
+    schedules = [one for one in scheduled if all(one not in (each.schedules or ()) for each in live)]
     for schedule_id in schedules:
-        emit_change(decision, ScheduleRemoved, schedule_id, command.actor)
-    state.schedule_index.undeclared.update(schedules)
+        remove_undeclared(decision, schedule_id, command.actor)
+    handled = live_job_types(state, application)
+    job_types: list[str] = []
+    for entry in typed:
+        if entry.wire_name not in handled:
+            state.job_types.remove(entry)
+            if state.owns(entry.declaration.queue):
+                job_types.append(entry.wire_name)
+                decision.publish(derive(JobTypeEnded, entry, **decision.event_fields(), actor=command.actor))
+    forget_unused_code(state, application)
     decision.reply(
         command,
         Result.OK,
         RetirementReply,
         queues=tuple(queues),
         schedules=tuple(schedules),
-        may_run=queues != limited or schedules != declared,
+        job_types=tuple(job_types[:_MAX_LISTED_TYPES]),
+        may_run=queues != limited or schedules != scheduled or bool(handled),
     )
-
-
-def _is_silent(decision: Decision, application: str, queue: QueueName | None) -> bool:
-    """Whether an application has not declared the limits of a queue, or its schedules, for long enough."""
-    heard_at = decision.state.declared_at.get((application, queue), decision.state.served_since)
-    return heard_at is not None and decision.now >= heard_at + LONGEST_SILENCE

@@ -335,9 +335,7 @@ def _recompute(
 
 
 RULES: Final[Rules] = {
-    PutSchedule: put_schedule,
     RemoveSchedule: change_schedule,
     PauseSchedule: change_schedule,
-    ResumeSchedule: change_schedule,
     TriggerSchedule: trigger_schedule,
 }

@@ -158,7 +158,7 @@ def _least_like(
 
 
 class KnownPolicies:
-    """The retry policies and the job types that workers have declared, for the most recently used ids.
+    """The retry policies and the job types of workers that send no `announce`, for the ids used last.
 
     An application may have hundreds, so a worker sends them once, and then only their id. An engine that does
     not know an id asks for the policies, and grants that claim no jobs.

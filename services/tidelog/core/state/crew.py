@@ -1,4 +1,4 @@
-"""The live workers of a queue, and the jobs that each of them must leave to the others.
+"""The jobs of a queue that each of its workers must leave to the others. `roster.py` says who is alive.
 
 Nothing here is stored. A worker leaves jobs to others for two reasons (docs/how-to/workers.md):
 
@@ -14,7 +14,7 @@ Between two rests the worker gets one job as a *trial*. If the witness has no ro
 line, which a run of bad jobs is least likely to include. A success shows that the jobs were to blame.
 """
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
@@ -26,8 +26,6 @@ from tidelog_events.instants import SECOND, Instant, Micros, later
 ALL_TYPES: Final = ""
 """In place of a job type, for a streak or a rest across job types."""
 
-_SILENCE: Final = 60 * SECOND
-"""A worker that sends nothing for this long is gone. Tidelog's workers ask each queue every 15 s."""
 _FAILURES_BEFORE_REST: Final = 10
 _FAILURES_OF_WITNESS: Final = 3
 """After so many in a row, a worker no longer shows that the jobs are good. Healthy workers fail some, too."""
@@ -37,8 +35,10 @@ _FIRST_REST: Final = Micros(SECOND)
 _LONGEST_REST: Final = Micros(300 * SECOND)
 """Each trial of a broken worker is a dead letter if the job has a single attempt."""
 
-Rests: TypeAlias = dict[tuple[QueueName, WorkerId, str], Instant]
-"""For operators: when each worker that rests from a job type was last seen to do so."""
+_TRIAL_AWAITED: Final = 60 * SECOND
+"""How long a rest is shown while no job comes for its trial. The next one of a rare type may take a week."""
+
+ChangedRests: TypeAlias = dict[tuple[QueueName, WorkerId], tuple[str, ...]]
 
 
 @dataclass(slots=True)
@@ -80,14 +80,15 @@ class _Member:
         succeeded_at: when it last finished a job, or brought one to a wait.
         cleared_at: when a success during its rests last showed that the jobs were to blame.
         streaks: one for each job type whose last attempt has failed, and one for `ALL_TYPES`.
+        shown_rests: the keys of the streaks for which it rests, as the roster knows them.
     """
 
     job_types: frozenset[str] | None
-    seen_at: Instant
     succeeded_at: Instant | None = None
     cleared_at: Instant = Instant(0)
     streaks: dict[str, _Streak] = field(default_factory=dict)
     rest: _Rest | None = None
+    shown_rests: tuple[str, ...] = ()
 
     def may_witness(self, job_type: str) -> bool:
         """Whether it may have the handler of a job type, and is failing neither that type nor all."""
@@ -110,24 +111,23 @@ class _Member:
 
 
 class Crew:
-    """The workers that have recently claimed from a queue."""
+    """The members of the roster that have claimed from a queue."""
 
     __slots__ = (
+        "_changed_rests",
         "_declared",
         "_failing",
         "_handled",
         "_members",
         "_queue",
-        "_rests",
         "_taken_at",
         "_witnessed",
     )
 
-    def __init__(self, queue: QueueName, rests: Rests) -> None:
+    def __init__(self, queue: QueueName, changed_rests: ChangedRests) -> None:
         self._queue = queue
-        self._rests = rests
-        self._members: OrderedDict[WorkerId, _Member] = OrderedDict()
-        """The one that has been silent longest comes first."""
+        self._changed_rests = changed_rests
+        self._members: dict[WorkerId, _Member] = {}
         self._declared = Counter[frozenset[str] | None]()
         """How many members have each set of handlers."""
         self._handled: frozenset[str] | None = frozenset()
@@ -144,29 +144,15 @@ class Crew:
         """Whether every worker may get every job."""
         return len(self._declared) < 2 and not self._failing
 
-    # Who is alive
+    # Who serves the queue
 
-    def note_claim(self, worker_id: WorkerId, job_types: frozenset[str] | None, now: Instant) -> None:
+    def note_claim(self, worker_id: WorkerId, job_types: frozenset[str] | None) -> None:
         """A worker asks for jobs."""
         member = self._members.get(worker_id)
-        if member is not None and (member.job_types is job_types or member.job_types == job_types):
-            self.note_life(worker_id, now)
-            return
-        self.remove(worker_id)
-        self._members[worker_id] = _Member(job_types, now)
-        self._count_declaration(job_types, 1)
-
-    def note_life(self, worker_id: WorkerId, now: Instant) -> None:
-        """A worker has shown that it is alive."""
-        if (member := self._members.get(worker_id)) is not None:
-            member.seen_at = now
-            self._members.move_to_end(worker_id)
-
-    def longest_silent(self, now: Instant) -> WorkerId | None:
-        """A worker that has been silent for too long, if there is one."""
-        for worker_id, member in self._members.items():
-            return worker_id if now - member.seen_at > _SILENCE else None
-        return None
+        if member is None or not (member.job_types is job_types or member.job_types == job_types):
+            self.remove(worker_id)
+            self._members[worker_id] = _Member(job_types)
+            self._count_declaration(job_types, 1)
 
     def remove(self, worker_id: WorkerId) -> None:
         """A worker takes no more jobs."""
@@ -174,9 +160,12 @@ class Crew:
             return
         self._count_declaration(member.job_types, -1)
         self._failing.discard(worker_id)
-        for scope in member.streaks:
-            self._rests.pop((self._queue, worker_id, scope), None)
+        self._show_rests(worker_id, member, ())
         self._taken_at.pop(worker_id, None)
+
+    def _show_rests(self, worker_id: WorkerId, member: _Member, scopes: tuple[str, ...]) -> None:
+        if scopes != member.shown_rests:
+            member.shown_rests = self._changed_rests[self._queue, worker_id] = scopes
 
     def _count_declaration(self, job_types: frozenset[str] | None, change: int) -> None:
         self._witnessed.clear()
@@ -211,7 +200,9 @@ class Crew:
             member.cleared_at = now
         for scope in job.wire_name, ALL_TYPES:
             member.streaks.pop(scope, None)
-            self._rests.pop((self._queue, worker_id, scope), None)
+        self._show_rests(
+            worker_id, member, tuple(each for each in member.shown_rests if each in member.streaks)
+        )
         if not member.long_streaks():
             self._failing.discard(worker_id)
             member.rest = None
@@ -251,13 +242,12 @@ class Crew:
             return choice
         withheld: set[Withheld] = set()
         room_ends: list[Instant] = []
+        shown: list[str] = []
         awaits_trial = member.rest is not None and member.rest.until <= now
         for scope, streak in member.long_streaks().items():
             witnesses = self._witnesses(member, streak)
-            if witnesses and not awaits_trial:
-                self._rests[self._queue, worker_id, scope] = now
-            else:  # the next job of a rare type may come in a week
-                self._rests.pop((self._queue, worker_id, scope), None)
+            if witnesses and (member.rest is None or now < member.rest.until + _TRIAL_AWAITED):
+                shown.append(scope)
             for witness in witnesses:
                 job_types = witness.job_types if scope == ALL_TYPES else frozenset([scope])
                 if witness.succeeded_at is not None and (end := later(witness.succeeded_at, _ROOM)) > now:
@@ -265,6 +255,7 @@ class Crew:
                     room_ends.append(end)
                 else:
                     withheld.add(Withheld(job_types, streak.endangers))
+        self._show_rests(worker_id, member, tuple(shown))
         if not withheld:
             member.rest = None
             return choice

@@ -2,7 +2,7 @@
 
 Tables survive a restart (`entities.py`). Everything else is rebuilt from them. Jobs, queue settings, keys
 and schedules change only by events, which `evolve` applies. Rules change the rest directly: pending enqueues,
-remote dependents and parked claims.
+remote dependents, parked claims, the roster and the job types.
 
 No part refers back to the state. Engines exempt it from garbage collection, so a cycle would never be freed.
 """
@@ -18,7 +18,8 @@ from tidelog.core.state.archive import Archive, JobTable
 from tidelog.core.state.checkpoint import DirtyJobs
 from tidelog.core.state.claims import KnownPolicies, Parking
 from tidelog.core.state.cold import AnyJob
-from tidelog.core.state.crew import Crew, Rests
+from tidelog.core.state.crew import Crew
+from tidelog.core.state.declarations import JobTypes
 from tidelog.core.state.entities import (
     REMOTE_DEPENDENTS,
     HeldCommand,
@@ -32,11 +33,11 @@ from tidelog.core.state.keys import KeyBuckets, KeyTable, QueueKeys
 from tidelog.core.state.order_lines import OrderLines
 from tidelog.core.state.queue import ClaimKey, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
+from tidelog.core.state.roster import PartitionRoster
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
-from tidelog.core.state.silences import Silences
 from tidelog.core.state.timers import Timers, earliest
 from tidelog_events.commands import RecordStep, WatchJob
-from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of, queue_of
+from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 
@@ -94,6 +95,8 @@ class PartitionState:
         )
         self.keys = KeyTable()
         self.key_buckets = KeyBuckets()
+        self.roster = PartitionRoster()
+        self.job_types = JobTypes()
 
         # Dependencies
         self.waiting_by_parent: dict[JobId, dict[JobId, None]] = {}
@@ -118,7 +121,6 @@ class PartitionState:
         self.next_sweep = Instant(0)
         """When to call `forget_idle_queues`."""
         self.parking = Parking()
-        self.rests: Rests = {}
         self.watches: OrderedDict[JobId, list[WatchJob]] = OrderedDict()
         """The clients that wait for the end of each job. The job that was watched last comes last."""
         self.next_calls: dict[JobId, deque[RecordStep]] = {}
@@ -139,12 +141,6 @@ class PartitionState:
         """The deadlines of the jobs that wait, and of the dead letters that then start their undos."""
         self.order_lines = OrderLines()
         self.pause_timers: Timers[QueueName] = Timers()
-        self.silences: dict[QueueName, Silences] = {}
-        """Those of the queues with declared limits. A queue gets them at its next declaration."""
-        self.declared_at: dict[tuple[str, QueueName | None], Instant] = {}
-        """When each application has last declared the limits of a queue. Under None, its schedules."""
-        self.served_since: Instant | None = None
-        """The time of the first decision after the takeover."""
         self.has_backlog = False
         """Whether a signal may be undecided that was sent in time, so that no wait times out yet. It may be
         among the commands from before a takeover, or wait for the messages of other partitions."""
@@ -170,6 +166,9 @@ class PartitionState:
             self.keys,
             self.key_buckets,
             self.jobs.purged,
+            self.roster.members,
+            self.roster.declarations,
+            self.job_types,
         )
 
     @property
@@ -183,7 +182,9 @@ class PartitionState:
         if queue is None:
             settings = self.settings.get(name) or QueueSettings(name=name)
             keys = QueueKeys(settings, self.keys, self.key_buckets)
-            queue = self.queues[name] = Queue(settings, self.jobs, Crew(name, self.rests), keys)
+            queue = self.queues[name] = Queue(
+                settings, self.jobs, Crew(name, self.roster.changed_rests), keys
+            )
         queue.is_used = True
         return queue
 
@@ -205,13 +206,11 @@ class PartitionState:
         self.queues = {name: queue for name, queue in self.queues.items() if not queue.is_idle()}
         for queue in self.queues.values():
             queue.is_used = False
-        for rest in [rest for rest in self.rests if rest[0] not in self.queues]:
-            del self.rests[rest]
         self.failed = Counter({key: count for key, count in self.failed.items() if count})
 
-    def owns(self, job_id: JobId) -> bool:
-        """Whether a job belongs to this partition."""
-        return partition_of(queue_of(job_id), self.partitions) == self.partition
+    def owns(self, name: JobId | ScheduleId | QueueName) -> bool:
+        """Whether a job, a schedule or a queue belongs to this partition."""
+        return partition_of(name.partition("/")[0], self.partitions) == self.partition
 
     def hold(self, job_id: JobId, command: HeldCommand) -> bool:
         """Hold a command until a job's pending enqueue is decided. False if there is none, or no room."""
@@ -254,14 +253,15 @@ class PartitionState:
 
     def next_lease_timer(self) -> Instant | None:
         """The earliest of the timers that go by `lease_time`."""
-        return earliest(self.lease_timers.first(), self.extra_timers.first())
+        of_jobs = earliest(self.lease_timers.first(), self.extra_timers.first())
+        return earliest(of_jobs, self.roster.next_timer())
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""
         return min(self._timer_instants(), default=None)
 
     def _timer_instants(self) -> Iterator[Instant]:
-        if self.cascades or self.postponed:
+        if self.cascades or self.postponed or self.roster.is_restored:
             yield self.now
         yield from self.retained.timer_instants(self.now)
         if self.schedules:

@@ -3,7 +3,6 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidelog.core.state.declarers import Declarers
 from tidelog.core.state.timers import Timers
 from tidelog_events.cron import BUNDLED, Cron, ZoneDatabase, read_cron
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
@@ -21,8 +20,9 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
             keep that policy. Only the events of the jobs show this: the definition's `retry` is the same
             either way.
         owner: the `actor` of the last `put_schedule`, if that has changed nothing, and so is not `put_by`.
-        declared_by: the workers of its application that declare it, and are not known to be gone. None if no
-            worker has declared it since it became that application's, as for the schedule of a client.
+        declared_by: the newest live worker of its application that declares it. 0.12.0 lists all, and the
+            newest last. None if no worker has declared it since it became that application's, as for the
+            schedule of a client.
     """
 
     pinned_retry: bool = False
@@ -50,9 +50,9 @@ class ScheduleIndex:
             upgrade it differs from `zones.release` until all are recomputed.
         live: the number of jobs that have not ended, by schedule. Removed schedules are included.
         timers: when each schedule is due next.
-        declarers: the workers of each application that has declared its schedules since the takeover.
-        undeclared: the schedules that were removed since then because nobody declared them. A worker that
-            still does puts them again, unlike those that an operator has removed.
+        declared: at least the schedules that have a `declared_by`.
+        undeclared: the schedules that were removed since the takeover because nobody declared them. A worker
+            that still does puts them again, unlike those that an operator has removed.
         confirmed: the schedules whose definition is known to be that of the newest worker that declares them.
             A put that changes a definition does not show that, since its worker may die before it declares.
     """
@@ -61,7 +61,7 @@ class ScheduleIndex:
     release: str | None = BUNDLED.release
     live: dict[ScheduleId, int] = field(default_factory=dict)
     timers: Timers[ScheduleId] = field(default_factory=Timers)
-    declarers: dict[str, Declarers] = field(default_factory=dict, compare=False)
+    declared: set[ScheduleId] = field(default_factory=set, compare=False)
     undeclared: set[ScheduleId] = field(default_factory=set, compare=False)
     confirmed: set[ScheduleId] = field(default_factory=set, compare=False)
 

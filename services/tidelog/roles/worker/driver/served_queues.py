@@ -23,8 +23,8 @@ class QueueState(Enum):
                 jobs, and more due (a long poll)
     ```
 
-    - A reply without "more due" makes the queue IDLE, from any state. So does a reply that asks for the retry
-      policies.
+    - A reply without "more due" makes the queue IDLE, from any state. So does a reply that asks for the
+      worker's announcement.
     - A claim or watch that was rejected or not sent moves a queue from either backlog state to ANNOUNCED.
     - An IDLE queue also becomes ANNOUNCED when the worker must ask without having been told of a job: at its
       start if it has more queues than slots, and again and again if the queue's engine has no watches.
@@ -53,7 +53,7 @@ class ServedQueue:
         ask_at_once: whether it needs a command now, because it was never asked or must be rechecked.
         was_rechecked: whether it was chosen for a recheck since a reply last made it IDLE.
         backoff_until: no command is sent for it before this time.
-        awaits_limits: no command is sent for it until an engine has decided its declared limits.
+        is_held: no command is sent for it until an engine has confirmed the worker's announcement.
         granted_at: when it last granted a job to this worker.
         empty_replies: how many replies in a row have shown no sign of a due job.
     """
@@ -68,13 +68,13 @@ class ServedQueue:
     ask_at_once: bool = True
     was_rechecked: bool = False
     backoff_until: float | None = None
-    awaits_limits: bool = False
+    is_held: bool = False
     granted_at: float | None = None
     empty_replies: int = 0
 
     def may_be_asked(self, now: float) -> bool:
-        """Whether the queue waits neither for its limits nor for the end of a backoff."""
-        return not self.awaits_limits and (self.backoff_until is None or now >= self.backoff_until)
+        """Whether the queue waits neither for the announcement nor for the end of a backoff."""
+        return not self.is_held and (self.backoff_until is None or now >= self.backoff_until)
 
 
 class ServedQueues:
