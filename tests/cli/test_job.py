@@ -102,7 +102,7 @@ def test_why_prints_reasons_as_text_and_json(running: Installation) -> None:
     assert first == "unserved/k is Scheduled."
     assert reasons[0].startswith(r"- Queue unserved was paused by ann\x1b[2J at 2")
     assert reasons[1].startswith("- The job is due at 2")
-    assert reasons[2].startswith("- No worker has claimed jobs from queue unserved in the last 60 s.")
+    assert reasons[2].startswith("- No worker serves queue unserved.")
     codes = [reason["code"] for reason in running.json("why", "unserved/k")["reasons"]]
     assert codes == ["queue_paused", "not_due", "no_worker"]
 

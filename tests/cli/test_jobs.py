@@ -48,9 +48,9 @@ def test_a_duplicate_key_in_a_queue_without_a_worker(running: Installation) -> N
     arguments = ("enqueue", "later", "--key", "same", *DELAYED)
     first = running.run(*arguments)
     assert (first.exit_code, first.stdout) == (0, "default/same\n")
-    assert "no worker has claimed jobs from the queue default" in first.stderr
+    assert "no worker serves the queue default" in first.stderr
     mistyped = running.run("enqueue", "greet", "--queue", "greeting", *DELAYED)
-    assert "no worker has claimed jobs from the queue greeting" in mistyped.stderr
+    assert "no worker serves the queue greeting" in mistyped.stderr
     assert running.json(*arguments) == {"result": "Duplicate", "job_id": "default/same"}
     repeated = running.run(*arguments)
     assert (repeated.exit_code, repeated.stdout) == (0, "default/same\n")

@@ -49,7 +49,7 @@ _PROCESS_SECONDS: Final = 100.0
 
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
 _CAPTURE: Final = re.compile(r"([A-Z_]+)=\$\(tidelog (.+)\)")
-_UNSERVED: Final = re.compile(r"tidelog: no worker has claimed jobs from the queue (\S+) .*\n")
+_UNSERVED: Final = re.compile(r"tidelog: no worker serves the queue (\S+)\. .*\n")
 _READY: Final = {
     "up": "Tidelog is up",
     "engine": "Engine started",

@@ -6,13 +6,10 @@ from types import SimpleNamespace
 
 import asyncpg
 import pytest
-from tests.log.memory import MemoryLog, MemoryStore
 
-from tidelog.inspection import active_workers
 from tidelog.log import traffic
-from tidelog.log.port import LogUnavailable, NewRecord
+from tidelog.log.port import LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
-from tidelog.log.topics import Topics
 
 
 async def test_a_batch_does_not_grow_back_into_its_timeout(monkeypatch):
@@ -29,16 +26,6 @@ async def test_a_batch_does_not_grow_back_into_its_timeout(monkeypatch):
             await limit.measure(transfer(limit.size), limit.size)
     assert durations.count(10) == 1
     assert durations[-1] > 1
-
-
-async def test_a_slow_partition_leaves_the_workers_of_the_others_known(monkeypatch):
-    monkeypatch.setattr(active_workers, "LOG_TIMEOUT", 0.01)
-    async with MemoryLog(MemoryStore()) as log:
-        await log.create_topics((topics := Topics()).specs(2, 1))
-        await (await log.producer()).append([NewRecord(topics.commands, 0, b"q", b"{}")], timeout=30)
-        monkeypatch.setattr(log, "reader", lambda _: asyncio.Event().wait())
-        found = await active_workers.active_workers_of(log, topics, [0, 1])
-    assert [each.is_complete for each in found.values()] == [False, True]
 
 
 async def test_a_statement_that_only_waited_for_a_lost_connection_is_known_to_be_unsent(

@@ -69,12 +69,13 @@ async def test_a_worker_is_silent_by_its_lease_and_gone_without_one(settings) ->
             story.enqueue(f"{queue}/{number}")
         story.do("claim", queue=queue, worker_id=queue, max_jobs=count, lease_seconds=lease)
     story.do("report", worker_id="done", outcomes=[{"job_id": "done/0", "attempt": 1, "outcome": "Success"}])
+    story.do("expire_worker", worker_id="done")
     async with showing(story, monitor_of(settings)) as browser:
         rows = re.findall(
             r'<tr id="worker-(\w+)">(.*?)</tr>', (await browser.get("/workers")).text, re.DOTALL
         )
-        verdicts = {name: re.findall("Silent|Gone", row) for name, row in rows}
-        assert verdicts == {"long": [], "short": ["Silent"], "done": ["Gone"]}
+        verdicts = {name: re.findall("Silent|Gone: its process died", row) for name, row in rows}
+        assert verdicts == {"long": [], "short": ["Silent"], "done": ["Gone: its process died"]}
         for address in ("/workers/long", "/queues/long"):
             assert "All 66 running jobs" in (await browser.get(address)).text
         assert "There are more hits" in (await browser.get("/search?q=long/")).text

@@ -9,7 +9,6 @@ from tests.projections.story import Story, batch_of
 from tidelog.admin.doctor.findings import Health
 from tidelog.admin.doctor.queues import judge_queues
 from tidelog.explain.why.reasons import EngineState, Evidence, explain
-from tidelog.inspection.active_workers import ActiveWorkers
 from tidelog.monitor.app import Access, monitor_app
 from tidelog.settings import Settings
 from tidelog.util.clock import wall_clock
@@ -17,8 +16,8 @@ from tidelog_events.instants import SECOND
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.inspection import inspect
 
-FREE = ActiveWorkers({"mail": frozenset({"w"})}, {}, is_complete=True)
-BUSY = ActiveWorkers({}, {"mail": frozenset({"w"})}, is_complete=True)
+FREE, BUSY = 2, 1
+"""The slots of a worker that runs one job."""
 HOURLY = {"limit": 1, "window_seconds": 3_600}
 
 
@@ -28,7 +27,7 @@ def installed_schemas() -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("command", "fields", "workers", "code", "headline", "advice"),
+    ("command", "fields", "slots", "code", "headline", "advice"),
     [
         ("set_key_limit", {"limit": 1}, FREE, "key_limit_reached", "key is at its limit", "N --per-key"),
         ("set_key_limit", {"limit": 1}, BUSY, "key_limit_reached", "key is at its limit", "N --per-key"),
@@ -41,39 +40,40 @@ def installed_schemas() -> list[str]:
     ],
 )
 async def test_more_workers_are_advised_only_if_they_would_help(
-    postgres_dsn, tmp_path, monkeypatch, command, fields, workers, code, headline, advice
+    postgres_dsn, tmp_path, monkeypatch, command, fields, slots, code, headline, advice
 ) -> None:
     story = Story()
     story.state.now = wall_clock() - 600 * SECOND
     for key in ("running", "waiting"):
         story.enqueue(f"mail/{key}", concurrency_key="acme")
-    story.claim("mail")
+    story.claim("mail", slots=slots)
     story.do(
         command, **fields, **({"job_id": "mail/waiting"} if command == "pause_job" else {"queue": "mail"})
     )
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
         await projection.apply(batch_of(story.events))
         diagnostics = await projection.diagnose("mail/waiting")
+        roster = await projection.roster()
     now, partition = wall_clock(), diagnostics.job.partition
 
     about = {"now": now, "job_id": "mail/waiting", "partition": partition, "diagnostics": diagnostics}
-    reasons = explain(Evidence(**about, lag=None, engine=EngineState.PRESENT, workers=workers))
+    reasons = explain(Evidence(**about, lag=None, engine=EngineState.PRESENT, roster=roster))
     assert reasons[0].code == code
     assert any("more workers" in each.sentence for each in reasons) == (advice == "more workers")
 
     found = await inspect(postgres_dsn, retry_seconds=1)
-    [finding] = judge_queues(found.queues, {partition: workers}, now, late=found.late)
+    [finding] = judge_queues(found.queues, found.roster, now, late=found.late)
     if advice is None:
         assert finding.health is Health.OK
     else:
         assert advice in finding.advice
         assert ("more workers" in finding.advice) == (advice == "more workers")
 
-    async def active_workers() -> ActiveWorkers:
-        return workers
+    async def without_the_log():
+        return roster
 
     settings = Settings.model_validate({"postgres": postgres_dsn, "monitor_access": f"{tmp_path}/m.toml"})
     monitor = monitor_app(settings, authorize=lambda _: Access.of("ann", "view"))
     async with browse(monitor) as browser:
-        monkeypatch.setattr(monitor.state.connections, "active_workers", active_workers)
+        monkeypatch.setattr(monitor.state.connections, "roster", without_the_log)
         assert re.search(f"{headline}</td>", (await browser.get("/upcoming")).text)

@@ -123,6 +123,7 @@ def batches():
         [event for batch in run_jobs(story, "backlog", BACKLOG, ends=False) for event in batch]
     ]
     found["projector"] = [*run_jobs(story, "counted", COUNTED)]
+    found["workers leave"] = [story.pass_time(90)]
     found["purge"] = [story.pass_time(30 * DAY)]
     assert len(found["purge"][0]) >= COUNTED
     return found

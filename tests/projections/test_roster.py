@@ -132,7 +132,7 @@ async def test_the_slots_of_a_past_time_are_right_or_unknown(projection):
     async def slots(*seconds):
         return [await projection.read(slots_at, PARTITION, "mail", second(each)) for each in seconds]
 
-    assert await slots(-1, 0.5, 2, 3.5) == [None, 4, 10, 6]
+    assert repr(await slots(-1, 0.5, 2, 3.5)) == "[None, 4, 10, 6]"  # integers, although `sum` is numeric
     events.join("ann", "mail", slots=1)
     await write(projection, events, singly=False)
     assert await slots(2, 4.5) == [None, 7]

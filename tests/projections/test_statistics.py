@@ -157,6 +157,7 @@ async def test_a_projector_deletes_workers_that_were_not_seen_for_a_week(project
         story.enqueue(f"default/{worker_id}")
         story.claim(worker_id=worker_id)
     story.report("default/gone")
+    story.do("expire_worker", worker_id="gone")
     log = await log_of(story)
     week = Instant(START + 7 * DAY * SECOND)
     async with at_work(Projector(log, TOPICS, projection, clock=lambda: week)):

@@ -83,7 +83,7 @@ WHERE partition = coalesce($1, partition) ORDER BY worker_id, partition
 """  # noqa: S608  our own names
 # Only the newest stay of a worker is kept, so one that has returned since may have served the queue too.
 _SLOTS_AT: Final = f"""
-SELECT CASE WHEN bool_and(slots IS NOT NULL AND joined_at <= $3) THEN sum(slots) END
+SELECT CASE WHEN bool_and(slots IS NOT NULL AND joined_at <= $3) THEN sum(slots)::bigint END
 FROM tidelog.roster JOIN tidelog.projection_position USING (partition)
 WHERE partition = $1 AND $2 = ANY(queues) AND first_joined_at <= $3 AND coalesce(left_at, 'infinity') > $3
     AND {_IS_WHOLE} AND coalesce(roster_since, '-infinity') <= $3
@@ -113,6 +113,12 @@ async def live_workers(connection: Connection, partition: Partition | None = Non
     )
     unknown = frozenset(row["partition"] for row in rows if not row["is_whole"])
     return Roster(workers, unknown, {row["partition"]: row["next_offset"] for row in rows})
+
+
+async def incomplete_partitions(connection: Connection) -> set[Partition]:
+    """The partitions in which a projector has skipped events about workers and job types."""
+    query = "SELECT partition FROM tidelog.projection_position WHERE roster_sequence <> sequence"
+    return {partition for (partition,) in await connection.fetch(query)}
 
 
 async def slots_at(connection: Connection, partition: Partition, queue: QueueName, at: Instant) -> int | None:

@@ -76,7 +76,7 @@ FROM earlier_queue_stats;
 -- ======== 2. Workers ================================================================================================
 
 -- Every worker that has joined a partition or got a job. `leases` is how many jobs it runs now, `last_seen` when it last
--- joined, left, got a job, or sent a heartbeat or report that changed something. `left_at` and `left_because` are null
+-- joined, stopped, got a job, or sent a heartbeat or report that changed something. `left_at` and `left_because` are null
 -- while it serves a queue. A worker that runs nothing is deleted 7 days after it has left.
 CREATE OR REPLACE VIEW workers AS
 SELECT
@@ -101,8 +101,8 @@ FROM (
             NULL::text AS left_because
         FROM worker_shares
         UNION ALL
-        SELECT worker_id, first_joined_at, coalesce(left_at, joined_at), 0, 0::bigint, 0::bigint, 0::bigint, NULL::timestamptz,
-            application, digest, slots, joined_at, left_at, left_because
+        SELECT worker_id, first_joined_at, CASE left_because WHEN 'Stopped' THEN left_at ELSE joined_at END,
+            0, 0::bigint, 0::bigint, 0::bigint, NULL::timestamptz, application, digest, slots, joined_at, left_at, left_because
         FROM roster
 ) AS parts
 GROUP BY worker_id;

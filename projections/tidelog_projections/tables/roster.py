@@ -114,8 +114,9 @@ class RosterChanges:
         }
         for row in await connection.fetch(_READ, [worker_id for worker_id, _ in keys]) if keys else ():
             if (row["worker_id"], row["partition"]) in keys:
-                decoded = {"queues": tuple(row["queues"]), "rests": read_rests(row["rests"])}
-                self._rows[row["worker_id"]] = _RosterRow(**dict(row) | decoded)
+                stored = _RosterRow(**dict(row))
+                decoded = replace(stored, queues=tuple(stored.queues), rests=read_rests(row["rests"]))
+                self._rows[stored.worker_id] = decoded
 
     def add(self, event: RosterEvent) -> None:
         """Apply the next event."""

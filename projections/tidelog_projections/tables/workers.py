@@ -95,8 +95,8 @@ class WorkerRow:
     """A row of the view `workers` (docs/postgres.md).
 
     Attributes:
-        first_seen, last_seen: when it first and last joined, left, got a job, or sent a heartbeat or report
-            that changed something.
+        first_seen, last_seen: when it first and last joined, stopped, got a job, or sent a heartbeat or
+            report that changed something.
         leases: jobs that it runs now.
         succeeded, failed: attempts that it reported. Unroutable ones count as failed.
         expired: attempts whose lease expired.

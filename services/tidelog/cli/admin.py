@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -112,38 +113,36 @@ def _parse_checks(only: str | None) -> Sequence[str]:
 
 
 async def workers(as_json: JsonOption = False) -> None:
-    """List workers active in the last 7 days, most recently seen first."""
-    from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, all_active_workers
+    """List the live workers and those of the last 7 days, most recently seen first."""
+    from tidelog.inspection.roster import verified, worker_statuses
     from tidelog.util.clock import wall_clock
     from tidelog.util.formatting import ago
-    from tidelog.util.together import meanwhile
     from tidelog_events.errors import TidelogError
-
-    async def read_active() -> ActiveWorkers:
-        try:
-            return await all_active_workers(await log.get(), settings.topics)
-        except TidelogError:  # `open_tables` prints that the log cannot be read
-            return NO_WORKERS
+    from tidelog_events.identity import Partition
 
     settings = read_settings()
-    async with (
-        lazy_log(settings) as log,
-        meanwhile(read_active()) as reading,
-        open_tables(settings, log=log) as projection,
-    ):
-        active, now = await reading, wall_clock()
-        found = active.join(await projection.workers(), now)
+    async with lazy_log(settings) as lazy, open_tables(settings, log=lazy) as projection:
+        rows, stored, roster = await projection.workers(), await projection.roster(), None
+        with suppress(TidelogError):  # `open_tables` has printed that the log cannot be read
+            log = await lazy.get()
+            partitions = list(map(Partition, range(await log.partitions(settings.topics.commands))))
+            roster = await verified(log, settings.topics, stored, partitions, wall_clock())
+    now = wall_clock()
+    found = worker_statuses(rows, roster, now)
     if as_json:
         print_json({"workers": found})
         return
     numbers = ("leases", "slots", "succeeded", "failed", "expired")
     print_table(
-        ("worker", "last seen", *numbers, "queues"),
+        ("worker", "last seen", *numbers, "status", "application", "digest", "queues"),
         [
             (
                 worker.worker_id,
                 ago(worker.last_seen, now),
                 *("" if (number := getattr(worker, name)) is None else str(number) for name in numbers),
+                worker.status,
+                worker.application_name,
+                worker.short_digest,
                 " ".join(worker.queues),
             )
             for worker in found

@@ -1,6 +1,8 @@
 """The commands that list, pause and limit queues."""
 
+import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
     from tidelog.admin.views import QueueView
     from tidelog.settings import Settings
 
+_CHECK_SECONDS: Final = 5.0
+"""How long a command looks for the workers of its queue. It needs no Postgres otherwise."""
 _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 
 PerKeyOption = Annotated[
@@ -83,20 +87,32 @@ def _pause_of(queue: QueueView) -> str:
 
 async def check_queue(settings: Settings, queue: str) -> None:
     """Print a message if no worker serves the queue, because its name may be wrong."""
-    from tidelog.inspection.active_workers import ACTIVE_SECONDS, active_workers
-    from tidelog.log.port import TopicPartition
+    with suppress(TidelogError, TimeoutError):  # the command itself has succeeded
+        async with asyncio.timeout(_CHECK_SECONDS):
+            if await _lacks_workers(settings, QueueName(queue)):
+                print_message(f"tidelog: no worker serves the queue {queue}. Is the name right?")
+
+
+async def _lacks_workers(settings: Settings, queue: QueueName) -> bool:
+    from tidelog.client.freshness import Writes
+    from tidelog.inspection.lag import FRESH_SECONDS
+    from tidelog.inspection.roster import verified
+    from tidelog.util.clock import wall_clock
+    from tidelog.util.lazy import Lazy
     from tidelog_events.identity import partition_of
 
-    topic, name = settings.topics.commands, QueueName(queue)
-    with suppress(TidelogError):  # the command itself has succeeded
-        async with open_log(settings) as log:
-            partition = partition_of(name, await log.partitions(topic))
-            workers = await active_workers(log, TopicPartition(topic, partition))
-        if workers.is_complete and not workers.serve(name):
-            print_message(
-                f"tidelog: no worker has claimed jobs from the queue {queue} in the last {ACTIVE_SECONDS} s. "
-                "Is the name right? If so, none serves it, or all are busy with queues that they prefer."
-            )
+    lazy_log = Lazy(partial(open_log, settings))
+    async with open_reads(settings, lazy_log, retries=False) as reads:
+        stored = await (await reads.showing(Writes.NONE)).roster()
+        if stored is None or any(queue in worker.queues for worker in stored.workers):
+            return False
+        log = await lazy_log.get()
+        partition = partition_of(queue, await log.partitions(settings.topics.commands))
+        if partition in (await verified(log, settings.topics, stored, [partition], wall_clock())).unknown:
+            return False
+        # A worker may have joined just now.
+        fresh = await (await reads.showing(Writes.ALL_DECIDED, queue, FRESH_SECONDS)).roster(partition)
+        return fresh is not None and fresh.serving(queue, partition) == []
 
 
 async def _say_if_declared(settings: Settings, queue: str, name: LimitName, value: LimitValue) -> None:

@@ -48,6 +48,11 @@ class LimitRegistry:
                 f"{', '.join(differing)}. Declare all its limits in one place."
             )
 
+    @property
+    def own(self) -> Mapping[QueueName, Limits]:
+        """The limits that the application itself declares."""
+        return self._limits
+
     def with_project(self) -> dict[QueueName, Limits]:
         """These limits, and those in the settings of a Django project.
 

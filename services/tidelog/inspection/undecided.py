@@ -20,6 +20,7 @@ _IDLE_TYPES: Final = frozenset(
     cls.TYPE
     for cls in (
         *(commands.Claim, commands.WithdrawClaims, commands.Heartbeat, commands.WatchJob),
+        *(commands.Announce, commands.PublishRoster),
         *(commands.DeclareHandlers, commands.DeclareLimits, commands.DeclareSchedules),
     )
 )

@@ -264,7 +264,10 @@ class TopicReplaced(OffsetOutOfRange):
 
 
 SLOTS_BUSY = ("slots-busy", b"1")
-"""A header of a worker's commands: all its slots run jobs, so its watches show no free slot."""
+"""A header of a worker's commands: all its slots run jobs, so its watches show no free slot.
+
+Only `doctor` and `why` of 0.12.0 read it.
+"""
 
 
 class TopicWatch:

@@ -1,6 +1,6 @@
 """Gives the engine of a harness the job types and the limits that an application declares."""
 
-from tidelog.app import App
+from tidelog.app import App, unhandled_queues_of
 from tidelog.handler.queue_limits import check_queue_names
 from tidelog.roles.worker.announcement import Announcement
 from tidelog.roles.worker.settings import WorkerSettings
@@ -9,6 +9,14 @@ from tidelog.testing.worker import WORKER_ID
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import MAX_SECONDS, SECOND, Micros
+from tidelog_events.limits import UNLIMITED
+
+
+def check_producer(producer: App, app: App) -> None:
+    """Raise `DefinitionError` if only the producer has a limit for jobs that the application handles."""
+    for queue in unhandled_queues_of(producer):
+        applied = app.limits.with_project().get(queue.name, UNLIMITED)
+        queue.check([each.wire_name for each in app.registry], applied)
 
 
 def announce(engine: VirtualEngine, app: App, worker: WorkerSettings | None) -> None:

@@ -24,7 +24,7 @@ from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.settings import Duration, Settings, settings_with_store
-from tidelog.testing.announcement import announce
+from tidelog.testing.announcement import announce, check_producer
 from tidelog.testing.assertions import Assertions, without_waiting
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
@@ -202,6 +202,8 @@ class Harness(Assertions):
         self.enqueue_hooks = app.registry.catalog.enqueue_hooks
         self._topics = VirtualTopics(app.registry, self._simulation.engine, self._simulation.client)
         self._has_outbox = outbox
+        for each in producers:
+            check_producer(each, app)
         announce(self._simulation.engine, app, worker)
         if schedules:
             self._put_schedules()

@@ -18,7 +18,6 @@ from tidelog.admin.doctor.queues import (
 )
 from tidelog.admin.doctor.readers import GroupLag, is_outside_log, judge_group, judge_observer
 from tidelog.admin.doctor.topics import judge_topics
-from tidelog.inspection.active_workers import ActiveWorkers
 from tidelog.log.port import (
     Cleanup,
     GroupDescription,
@@ -38,6 +37,7 @@ from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.inspection import Inspection
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.read.roster import LiveWorker, Roster
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import ProjectionPosition
@@ -247,18 +247,18 @@ LATE = QueueLoad(
     enqueued=0,
     ended=0,
 )
-ANN = frozenset({WorkerId("ann")})
+ANN = LiveWorker(worker_id=WorkerId("ann"), partition=LATE.settings.partition, queues=(BILLING,), slots=1)
 
 
 def test_overdue_jobs_without_a_worker_and_paused_queues() -> None:
     for workers in (
-        ActiveWorkers({BILLING: ANN}, {}, is_complete=True),
-        ActiveWorkers({}, {BILLING: ANN}, is_complete=True),
-        ActiveWorkers({}, {}, is_complete=False),
+        Roster((ANN,)),
+        Roster((replace(ANN, leases=1),)),
+        Roster(unknown=frozenset({ANN.partition})),
     ):
-        found = judge_queues([LATE], {LATE.settings.partition: workers}, NOW, [usual(wait_seconds=60.0)])
+        found = judge_queues([LATE], workers, NOW, [usual(wait_seconds=60.0)])
         assert found[0].health is Health.OK
-    others = {LATE.settings.partition: ActiveWorkers({QueueName("others"): ANN}, {}, is_complete=True)}
+    others = Roster((replace(ANN, queues=(QueueName("others"),)),))
     [finding] = judge_queues([LATE], others, NOW)
     assert finding.health is Health.ERROR
     assert finding.message == (
@@ -279,7 +279,7 @@ def test_a_timed_pause_is_a_warning_only_if_jobs_were_overdue_long_before_it() -
             LATE.settings, paused=True, paused_at=paused_at, paused_until=until, paused_by="w1"
         )
         [finding] = judge_queues(
-            [replace(LATE, settings=settings, oldest_due=Instant(NOW - 7_200 * SECOND))], {}, NOW
+            [replace(LATE, settings=settings, oldest_due=Instant(NOW - 7_200 * SECOND))], Roster(), NOW
         )
         return finding
 
@@ -300,7 +300,7 @@ def test_a_batch_that_nobody_closes_is_a_warning() -> None:
 
 
 def test_jobs_that_wait_much_longer_than_usual_are_a_warning() -> None:
-    workers = {LATE.settings.partition: ActiveWorkers({}, {BILLING: ANN}, is_complete=True)}
+    workers = Roster((replace(ANN, leases=1),))
     limited = replace(
         LATE, settings=replace(LATE.settings, concurrency_limit=2), depths=LATE.depths | {JobState.LEASED: 2}
     )

@@ -3,7 +3,7 @@
 import pytest
 from tests.log.memory import MemoryLog, MemoryStore
 
-from tidelog.inspection.active_workers import are_parked
+from tidelog.inspection.parked import are_parked
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog_events.instants import SECOND, Instant

@@ -338,7 +338,7 @@ CASES = {
         limited("keys Q --key k --rate 1/h", concurrency_key="k"), "own rate", ["keys Q --key k --rate N/min"]
     ),
     "no-worker": Case(
-        lambda q: q.enqueue("ok"), "No worker has claimed", ["worker MODULE:APP --queues Q"], has_worker=False
+        lambda q: q.enqueue("ok"), "No worker serves", ["worker MODULE:APP --queues Q"], has_worker=False
     ),
     "dead": Case(lambda q: q.enqueue("breaks"), "To run it again", [TRACEBACK, REQUEUE]),
     "quarantined": Case(
@@ -757,7 +757,7 @@ def test_the_suggested_roles_finish_a_job(own_postgres):
             assert commands == ["history roles/job --from-log", "projector"]
             assert "enqueued" in q.run(history)
             q.run("projector")
-            q.run(*suggestions(q, "job", "No worker has claimed"))
+            q.run(*suggestions(q, "job", "No worker serves"))
             q.until("Succeeded")
 
 

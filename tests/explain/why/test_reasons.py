@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from tidelog.explain.why import ReasonCode
 from tidelog.explain.why.reasons import EngineState, Evidence, explain
-from tidelog.inspection.active_workers import ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.util.formatting import span
 from tidelog_events.identity import JobId, Partition, QueueName, Sequence, WorkerId
@@ -20,6 +19,7 @@ from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import program
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
+from tidelog_projections.read.roster import LiveWorker, Roster
 
 NOW = Instant(1_800_000_000 * SECOND)
 JOB = JobRecord(
@@ -34,12 +34,15 @@ JOB = JobRecord(
     partition=Partition(3),
     sequence=Sequence(0),
 )
-SERVED = ActiveWorkers({QueueName("mail"): frozenset({WorkerId("w")})}, {}, is_complete=True)
+
+
+def serving(queue: str) -> Roster:
+    return Roster((LiveWorker(worker_id=WorkerId("w"), partition=JOB.partition, queues=(QueueName(queue),)),))
 
 
 def snapshot(diagnostics: JobDiagnostics, **others: Any) -> Evidence:
     """A snapshot with an engine and a worker, unless `others` say something else."""
-    usual = {"engine": EngineState.PRESENT, "workers": SERVED, "lag": None}
+    usual = {"engine": EngineState.PRESENT, "roster": serving("mail"), "lag": None}
     return Evidence(
         now=NOW, job_id=JOB.job_id, partition=JOB.partition, diagnostics=diagnostics, **{**usual, **others}
     )
@@ -54,8 +57,7 @@ def test_engines_and_workers_may_be_unknown() -> None:
     [reason] = explain(snapshot(known, engine=EngineState.REBALANCING))
     assert (reason.code, "Try again" in reason.sentence) == (ReasonCode.NO_ENGINE, True)
     assert codes(snapshot(known, engine=EngineState.UNKNOWN)) == ["soon"]
-    # A worker may be missed among too many commands.
-    assert codes(snapshot(known, workers=ActiveWorkers({}, {}, is_complete=False))) == ["soon"]
+    assert codes(snapshot(known, roster=Roster(unknown=frozenset({JOB.partition})))) == ["soon"]
 
 
 def test_only_so_many_jobs_before_it_are_counted() -> None:
@@ -67,8 +69,7 @@ def test_only_so_many_jobs_before_it_are_counted() -> None:
 
 
 def test_workers_of_other_queues_are_named() -> None:
-    elsewhere = ActiveWorkers({}, {QueueName("urgent"): frozenset({WorkerId("w")})}, is_complete=True)
-    [reason] = explain(snapshot(JobDiagnostics(job=JOB), workers=elsewhere))
+    [reason] = explain(snapshot(JobDiagnostics(job=JOB), roster=serving("urgent")))
     assert (reason.code, reason.details["other_workers"]) == (ReasonCode.NO_WORKER, ["w"])
     assert "Active in other queues: w." in reason.sentence
 
@@ -76,7 +77,7 @@ def test_workers_of_other_queues_are_named() -> None:
 def test_parents_that_ended_on_another_partition_just_now() -> None:
     waiting = replace(JOB, state=JobState.AWAITING_PARENT, parents_remaining=1)
     known = JobDiagnostics(job=waiting, parents=(RelatedJob(JobId("other/parent"), JobState.SUCCEEDED),))
-    [reason] = explain(snapshot(known, workers=None))
+    [reason] = explain(snapshot(known, roster=None))
     assert (reason.code, reason.details["parents"]) == (ReasonCode.AWAITING_PARENTS, [])
     assert "has not been notified yet" in reason.sentence
 

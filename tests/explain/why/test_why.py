@@ -29,7 +29,7 @@ async def test_a_delayed_job_in_a_paused_queue_without_workers(session: Session)
     assert not_due.details == {"due_time": format_instant(record.due_time), "attempt": 0}
     assert "The job is due at 2" in not_due.sentence
     assert "in 59 min 5" in not_due.sentence
-    assert no_worker.details == {"queue": "mail", "within_seconds": 60, "other_workers": []}
+    assert no_worker.details == {"queue": "mail", "within_seconds": 0, "other_workers": []}
 
     await session.client.resume_queue("mail")
     assert await session.codes(job_id, later=2 * HOUR) == ["no_worker"]
@@ -86,14 +86,17 @@ async def test_a_concurrency_limit_names_the_running_jobs(session: Session) -> N
 async def test_workers_may_be_busy_or_claim_it_soon(session: Session) -> None:
     jobs = [await session.client.enqueue("work", queue="busy", key=key) for key in "abcde"]
     await session.client.pause_job(jobs[3])  # so it does not come before the last one
-    # Its only claim was granted, so half a minute later only heartbeats show the worker.
-    await session.renew(await session.run(jobs[0]))
-    busy = (await session.why(jobs[-1], later=30)).reasons[0]
+    await session.run(jobs[0], slots=1)
+    [busy] = (await session.why(jobs[-1])).reasons
     assert (busy.code, busy.details["workers"]) == ("workers_busy", ["worker-1"])
-    assert await session.codes(jobs[-1], later=90) == ["no_worker"]
+    await session.run(jobs[1], "worker-2", slots=2)
     [soon] = (await session.why(jobs[-1])).reasons
-    assert (soon.code, soon.details["ahead"]) == ("soon", 2)
-    assert "with 2 due jobs before it in queue busy" in soon.sentence
+    assert (soon.code, soon.details["ahead"]) == ("soon", 1)
+    assert "with 1 due job before it in queue busy" in soon.sentence
+    for worker_id in ("worker-1", "worker-2"):
+        await session.send("busy", "expire_worker", worker_id)
+    while await session.codes(jobs[-1]) != ["no_worker"]:
+        pass
 
 
 async def test_handlers_that_hang_are_named(session: Session) -> None:
@@ -101,10 +104,10 @@ async def test_handlers_that_hang_are_named(session: Session) -> None:
         await session.client.enqueue("work", queue="stuck", key=key) for key in "abc"
     ]
     error = timed_out(granted(JobId(hanging), 1), 30.0, hangs=True).error
-    await session.report(await session.run(hanging), "Failure", error=error, next_due=None)
+    await session.report(await session.run(hanging, slots=1), "Failure", error=error, next_due=None)
     await session.until(hanging, JobState.DEAD_LETTERED)
-    await session.renew(await session.run(running))
-    first, second = (await session.why(waiting, later=30)).reasons
+    await session.run(running, slots=1)
+    first, second = (await session.why(waiting)).reasons
     assert (first.code, second.code) == ("handlers_hang", "workers_busy")
     assert first.details["handlers"] == [{"wire_name": "work", "attempts": 1}]
 

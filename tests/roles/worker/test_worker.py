@@ -14,8 +14,9 @@ from tests.roles.worker.installation import PARTITIONS, SECONDS, TOPICS, Install
 from tidelog import App
 from tidelog.client.building.newjob import NewJob
 from tidelog.handler.context import JobContext
-from tidelog.inspection.active_workers import active_workers
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
+from tidelog.log.tail import newest_records
+from tidelog.log.topics import SLOTS_BUSY
 from tidelog.roles.worker import stalls
 from tidelog.roles.worker.driver_port import Began
 from tidelog.roles.worker.pump import Pump
@@ -317,13 +318,17 @@ async def test_a_worker_without_a_free_slot_counts_as_busy_in_all_its_queues(
     monkeypatch.setattr("tidelog.core.rules.roster.USUAL_INTERVAL", 50_000)
     installation.job(slow)
     commands = TopicPartition(TOPICS.commands, partition_of("other", PARTITIONS))
-    async with installation.running_worker(queues=("default", "other"), concurrency=1) as worker:
+
+    async def says_busy() -> bool:
+        newest = await newest_records(installation.log, [commands], timeout=SECONDS)
+        return any(SLOTS_BUSY in each.headers and b'"other"' in each.value for each in newest.values())
+
+    async with installation.running_worker(queues=("default", "other"), concurrency=1):
         await installation.until(await installation.client.enqueue("slow"), Leased)
         async with asyncio.timeout(SECONDS):
-            while not (found := await active_workers(installation.log, commands)).running.get("other"):  # noqa: ASYNC110
+            while not await says_busy():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         release.set()
-    assert found.running["other"] == {worker.worker_id}
 
 
 async def test_the_id_of_its_policies_tells_a_worker_from_one_with_other_handlers(

@@ -29,7 +29,7 @@ CHECKS: Final = {
     "projection": DoctorCheck("readers:check_projection", "postgres-is-behind.md", needs_postgres=True),
     "queues": DoctorCheck("queues:check_queues", "jobs-do-not-run.md", needs_postgres=True),
     "failures": DoctorCheck("queues:check_failures", "dead-letters.md", needs_postgres=True),
-    "rests": DoctorCheck("rests:check_rests", "dead-letters.md#a-worker-rests"),
+    "rests": DoctorCheck("rests:check_rests", "dead-letters.md#a-worker-rests", needs_postgres=True),
     "schedules": DoctorCheck(
         "queues:check_schedules", "jobs-do-not-run.md#a-schedule-creates-no-jobs", needs_postgres=True
     ),

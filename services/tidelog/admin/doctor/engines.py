@@ -11,9 +11,9 @@ from tidelog.admin.doctor.capacity import find_shortages
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.core.changelog import POSITION_KEY, restore
 from tidelog.core.state.retention import Retention
-from tidelog.inspection.active_workers import are_parked
 from tidelog.inspection.lag import LOG_TIMEOUT, held_back
 from tidelog.inspection.origin import ids_by_topic, is_replaced
+from tidelog.inspection.parked import are_parked
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import GroupDescription, TopicPartition
 from tidelog.log.standbys import without_standby

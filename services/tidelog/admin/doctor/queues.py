@@ -12,11 +12,12 @@ from tidelog.admin.doctor.transactions import with_open
 from tidelog.explain.why.answer import ReasonCode
 from tidelog.explain.why.holds import DueJob, holds
 from tidelog.inspection import transactions
-from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
+from tidelog.inspection.roster import verified
 from tidelog.log.port import LogError
 from tidelog.topics.groups import dead_letters_id
 from tidelog.util.formatting import ago, by, first_few, plural, seconds, span
 from tidelog.util.shell import plain, suggest
+from tidelog.util.together import both
 from tidelog_events.identity import OF_SOURCE, Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
@@ -33,6 +34,7 @@ from tidelog_projections.read.inspection import (
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
 from tidelog_projections.read.queues import LateJob, QueueLoad
+from tidelog_projections.read.roster import LiveWorker, Roster
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
 
@@ -41,6 +43,8 @@ FAILURES: Final = "failures"
 SCHEDULES: Final = "schedules"
 _CLAIM_SECONDS: Final = 1
 """A worker with a free slot claims a due job within this time."""
+_RESTART_SECONDS: Final = 60
+"""A queue may have no worker for this long, because its workers restart."""
 _FAILED: Final = {JobState.DEAD_LETTERED: "dead-lettered", JobState.QUARANTINED: "quarantined"}
 _MAX_FINDINGS: Final = 10
 """The most findings of one kind, because there may be a queue for each customer."""
@@ -61,14 +65,16 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         return []
     loads, now = context.postgres.queues, context.clock()
     partitions = {load.settings.partition for load in loads if _is_overdue(load, now)}
-    held = await transactions.holding_jobs(context.log, context.topics, partitions, transactions.LONG_SECONDS)
+    held, roster = await both(
+        transactions.holding_jobs(context.log, context.topics, partitions, transactions.LONG_SECONDS),
+        verified(context.log, context.topics, context.postgres.roster, partitions, now),
+    )
     # Behind a transaction, a queue looks slow and its workers look absent.
     blocked = {each.tp.partition for each in held}
     if any(each.tp.topic == context.topics.replies for each in held):
         blocked = set(partitions)
     free = [load for load in loads if not (_is_overdue(load, now) and load.settings.partition in blocked)]
-    workers = await active_workers_of(context.log, context.topics, partitions - blocked, clock=context.clock)
-    overdue = judge_queues(free, workers, now, context.postgres.usual, context.postgres.late)
+    overdue = judge_queues(free, roster, now, context.postgres.usual, context.postgres.late)
     stuck = [load for load in loads if _is_overdue(load, now) and load.settings.partition in blocked]
     waited = max((now - (load.oldest_due or now) for load in stuck), default=0) / SECOND
     return [
@@ -92,7 +98,7 @@ async def check_queues(context: CheckContext) -> list[Finding]:
 
 def judge_queues(
     loads: Collection[QueueLoad],
-    workers: Mapping[Partition, ActiveWorkers],
+    roster: Roster,
     now: Instant,
     usual: Collection[Activity] = (),
     late: Mapping[QueueName, Sequence[LateJob]] | None = None,
@@ -101,7 +107,7 @@ def judge_queues(
 
     Args:
         loads: all queues.
-        workers: the active workers of each partition with an overdue queue.
+        roster: the live workers.
         now: the time on this host.
         usual: what happened on the day before.
         late: the jobs by which to judge each late queue, the oldest first.
@@ -117,12 +123,12 @@ def judge_queues(
         if load.oldest_due is None or not _is_overdue(load, now):
             continue
         queue = load.settings.queue
-        active = workers.get(load.settings.partition)
-        if ReasonCode.NO_WORKER in holds(DueJob.in_queue(load, None, active)):
+        workers = roster.serving(queue, load.settings.partition)
+        if ReasonCode.NO_WORKER in holds(DueJob.in_queue(load, None, workers)):
             unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
             jobs = (late or {}).get(queue, [LateJob(load.oldest_due, None)])
-            slow += _slow(load, jobs, active, now, usual_of.get(queue, ()))
+            slow += _slow(load, jobs, workers, now, usual_of.get(queue, ()))
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
@@ -464,11 +470,11 @@ def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
     queue = load.settings.queue
     return Finding(
         QUEUES,
-        Health.ERROR if now - oldest > ACTIVE_SECONDS * SECOND else Health.WARNING,
+        Health.ERROR if now - oldest > _RESTART_SECONDS * SECOND else Health.WARNING,
         f"queue {queue}: {load.due.of('due job')}, but no worker asks for them; the oldest has been due for "
         f"{span(oldest, now)}",
-        f"Start a worker: {suggest('worker', 'MODULE:APP', queues=queue)}. The others do not serve "
-        "this queue, or are busy with queues that they prefer. If its name is a typo, cancel the jobs.",
+        f"Start a worker: {suggest('worker', 'MODULE:APP', queues=queue)}. If the queue's name is a"
+        " typo, cancel the jobs.",
         title=f"{load.due.of('job')} without a worker in {queue}",
         queue=queue,
     )
@@ -509,13 +515,13 @@ def _waits_as_planned(job: DueJob, hold: ReasonCode) -> bool:
 def _slow(
     load: QueueLoad,
     late: Sequence[LateJob],
-    active: ActiveWorkers | None,
+    workers: Sequence[LiveWorker] | None,
     now: Instant,
     usual: Collection[Activity],
 ) -> list[Finding]:
     """Judge a queue by the oldest of its late jobs that does not wait as planned."""
     for due_time, key in late:
-        job = DueJob.in_queue(load, key, active)
+        job = DueJob.in_queue(load, key, workers)
         hold = holds(job)[0]
         if not _waits_as_planned(job, hold):
             return _backed_up(load, _cure(job, hold), due_time, now, usual)

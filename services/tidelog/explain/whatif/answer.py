@@ -16,11 +16,13 @@ from tidelog.explain.whatif.recording import (
     record,
 )
 from tidelog.explain.whatif.simulation import QueueSimulation, Run, as_recorded
+from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import at, plural, seconds
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import Partition, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read import queue_past, queues
+from tidelog_projections.read.roster import slots_at
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -154,6 +156,7 @@ async def read_recording(
     """The period of a question, with the settings at its start. Raises as `what_if`."""
     now = await find_queue(projection, question.queue)
     recording = await record(log, topics, question, max_attempts, progress)
+    await _add_slots(recording, projection, now.partition)
     if recording.first is not None:
         before = await projection.read(queue_past.settings_before, now, *recording.first)
         keys = {job.key for job in recording.jobs if job.key is not None}
@@ -161,6 +164,19 @@ async def read_recording(
         since = recording.since
         recording.settings[:0] = [*initial_settings(since, before), *initial_key_settings(since, controls)]
     return recording
+
+
+async def _add_slots(recording: Recording, projection: Projection, partition: Partition) -> None:
+    """Give a recording the slots that its queue had at its busiest, or else a guess."""
+
+    async def slots(moment: int) -> int:
+        return await projection.read(slots_at, partition, recording.queue, Instant(moment)) or 0
+
+    if recording.peak:
+        recording.slots = await slots(recording.peak_at)
+    if not recording.slots:
+        recording.slots = max(await slots(wall_clock()), recording.peak, 1)
+        recording.guesses_slots = True
 
 
 def _check_key_change(recording: Recording, question: Question) -> None:
@@ -228,7 +244,7 @@ def _warnings(recording: Recording, recorded: float, unchanged: float) -> Iterat
             f"but {seconds(recorded)} was recorded. Compare the two simulations with each other."
         )
     if recording.guesses_slots and recording.jobs:
-        yield f"The log does not say how many slots the workers had, so {recording.slots} is a guess."
+        yield f"The tables do not say how many slots the workers had, so {recording.slots} is a guess."
     if recording.lacks_start:
         yield f"The log has deleted older events, so the period starts at {at(recording.since)}."
     if recording.is_cut:

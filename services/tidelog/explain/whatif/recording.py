@@ -6,7 +6,6 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from tidelog.inspection.active_workers import active_workers
 from tidelog.inspection.spans import of_queue, offsets_at, read_span, was_running
 from tidelog.log.port import TopicPartition
 from tidelog_events import transitions as events
@@ -14,7 +13,7 @@ from tidelog_events.bounds import MAX_PRIORITY
 from tidelog_events.causes import is_dropped
 from tidelog_events.commands import PauseKey, PauseQueue, QueueCommand, ResumeKey, ResumeQueue, SetKey
 from tidelog_events.identity import ALL_QUEUES, JobId, Partition, QueueName, Sequence, partition_of
-from tidelog_events.instants import SECOND, Instant
+from tidelog_events.instants import Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
@@ -87,7 +86,7 @@ class Recording:
         settings: the changes that pause or limit the queue or its keys, in order, each with its time.
         first: the sequence and time of the queue's first event.
         slots: the total slots of the workers that served the queue at its busiest.
-        guesses_slots: whether the log lacks that number. `slots` is then today's number, or at least `peak`.
+        guesses_slots: whether that number is unknown. `slots` is then today's number, or at least `peak`.
         peak: the most jobs that ran at once, which was at `peak_at`.
         is_cut: whether `until` is earlier than was asked, because the period has too many events.
         lacks_start: whether `since` is later than was asked, because the log has deleted older events.
@@ -304,17 +303,4 @@ async def record(
             if recording.is_cut:
                 break
     recorder.finish()
-    commands = TopicPartition(topics.commands, partition)
-    if recording.peak:
-        recording.slots = await _slots(log, commands, queue, Instant(recording.peak_at + SECOND))
-    if not recording.slots:
-        recording.slots = max(await _slots(log, commands, queue, None), recording.peak, 1)
-        recording.guesses_slots = True
     return recording
-
-
-async def _slots(log: Log, commands: TopicPartition, queue: QueueName, at: Instant | None) -> int:
-    """The slots of the workers that served a queue at a time, or now. 0 if one of them did not say."""
-    workers = await active_workers(log, commands, until=at)
-    serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
-    return sum(workers.slots[worker] for worker in serving) if serving <= workers.slots.keys() else 0

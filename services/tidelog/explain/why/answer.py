@@ -75,7 +75,7 @@ class ReasonCode(StrEnum):
     KEY_RATE_LIMITED = "key_rate_limited"
     """Its `concurrency_key` has a rate limit. `window_seconds`, and the details of `key_limit_reached`."""
     NO_WORKER = "no_worker"
-    """No worker claims jobs from the queue. `queue`, `within_seconds`, `other_workers` (of other queues)."""
+    """No live worker serves the queue. `queue`, `within_seconds` (0), `other_workers` (of other queues)."""
     WORKERS_BUSY = "workers_busy"
     """All workers of the queue are busy. `queue`, `workers`."""
     WORKERS_REST = "workers_rest"

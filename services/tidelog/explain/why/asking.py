@@ -9,15 +9,14 @@ from tidelog.explain.why.accounting import Span, account
 from tidelog.explain.why.answer import Why
 from tidelog.explain.why.reasons import EngineState, Evidence, explain
 from tidelog.explain.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
-from tidelog.inspection.active_workers import active_workers
 from tidelog.inspection.lag import HasPositions, projection_lags
-from tidelog.inspection.rests import Rest, find_rests
+from tidelog.inspection.roster import verified
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.inspection.transactions import holding_jobs
 from tidelog.log.port import LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
 from tidelog.util.together import both
-from tidelog_events.identity import JobId, Sequence, partition_of, queue_of
+from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import queries
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from tidelog.log.topics import Topics
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.diagnostics import JobDiagnostics
+    from tidelog_projections.read.roster import Roster
 
 LEAD_IN: Final = 5_000
 """How many offsets earlier the reading begins. Their events show the tokens of rate limits, and the pauses
@@ -41,6 +41,10 @@ class HasDiagnostics(HasPositions, Protocol):
 
     async def diagnose(self, job_id: JobId) -> JobDiagnostics:
         """The job and everything that may block it, in one snapshot."""
+        ...
+
+    async def roster(self, partition: Partition) -> Roster | None:
+        """The live workers of a partition. None if they may not be read."""
         ...
 
 
@@ -94,12 +98,15 @@ async def _explain(
     clock: Clock = wall_clock,
     visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
 ) -> Why:
-    """If the job `was_scheduled` a moment ago, the search for its workers does not wait for the tables."""
+    """If the job `was_scheduled` a moment ago, its workers are read at the same time as the job."""
     partition = partition_of(queue_of(job_id), await log.partitions(topics.transitions))
     commands = TopicPartition(topics.commands, partition)
-    found, workers = await both(
-        projection.diagnose(job_id),
-        active_workers(log, commands, clock=clock) if was_scheduled else asyncio.sleep(0),
+
+    async def read_roster() -> Roster:
+        return await verified(log, topics, await projection.roster(partition), [partition], clock())
+
+    found, roster = await both(
+        projection.diagnose(job_id), read_roster() if was_scheduled else asyncio.sleep(0)
     )
     diagnostics = visible(found)
     job = diagnostics.job
@@ -124,17 +131,9 @@ async def _explain(
         behind=behind,
         engine=engine,
         held=held,
-        rests=await _rests(log, TopicPartition(topics.state, partition), clock()) if is_scheduled else (),
-        workers=(workers or await active_workers(log, commands, clock=clock)) if is_scheduled else None,
+        roster=(roster or await read_roster()) if is_scheduled else None,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))
-
-
-async def _rests(log: Log, state: TopicPartition, now: Instant) -> list[Rest]:
-    try:
-        return await find_rests(log, [state], now)
-    except LogError:  # the other reasons need no right on that topic
-        return []
 
 
 async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineState:

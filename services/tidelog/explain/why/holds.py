@@ -7,12 +7,12 @@ from tidelog.explain.why.answer import ReasonCode
 from tidelog_events.states import JobState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
-    from tidelog.inspection.active_workers import ActiveWorkers
     from tidelog_events.key_controls import KeyControls
     from tidelog_projections.read.keys import KeyLoad
     from tidelog_projections.read.queues import QueueLoad
+    from tidelog_projections.read.roster import LiveWorker
     from tidelog_projections.tables.fold import QueueRow
 
 HEADLINES: Final = {
@@ -40,13 +40,13 @@ class DueJob:
         queue: the settings of its queue.
         running: how many jobs of that queue run.
         key: its concurrency key. None if it has none.
-        workers: the active workers of its partition. None if they are not known.
+        workers: the live workers of its queue. None if they are not known.
     """
 
     queue: QueueRow
     running: int
     key: KeyLoad | None
-    workers: ActiveWorkers | None
+    workers: Sequence[LiveWorker] | None
     is_paused: bool = False
 
     @property
@@ -56,7 +56,12 @@ class DueJob:
 
     @classmethod
     def in_queue(
-        cls, load: QueueLoad, key: KeyLoad | None, workers: ActiveWorkers | None, *, is_paused: bool = False
+        cls,
+        load: QueueLoad,
+        key: KeyLoad | None,
+        workers: Sequence[LiveWorker] | None,
+        *,
+        is_paused: bool = False,
     ) -> Self:
         """A job of the queue with this load."""
         running = load.depths[JobState.LEASED]
@@ -69,7 +74,7 @@ def holds(job: DueJob) -> list[ReasonCode]:
     rates = list(_rates(job))
     if barriers:  # more workers would not start the job
         return [*barriers, *rates]
-    if _are_workers_busy(job):
+    if job.workers and all(worker.is_busy for worker in job.workers):
         return [ReasonCode.WORKERS_BUSY, *rates]
     return [*rates, ReasonCode.SOON]
 
@@ -82,7 +87,7 @@ def _barriers(job: DueJob) -> Iterator[ReasonCode]:
         yield ReasonCode.QUEUE_PAUSED
     if job.key is not None and job.key.pauses:
         yield ReasonCode.KEY_PAUSED
-    if job.workers is not None and job.workers.is_complete and not job.workers.serve(queue.queue):
+    if job.workers is not None and not job.workers:
         yield ReasonCode.NO_WORKER
     if queue.concurrency_limit is not None and job.running >= queue.concurrency_limit:
         yield ReasonCode.LIMIT_REACHED
@@ -96,8 +101,3 @@ def _rates(job: DueJob) -> Iterator[ReasonCode]:
         yield ReasonCode.KEY_RATE_LIMITED
     if job.queue.rate_limit is not None:
         yield ReasonCode.RATE_LIMITED
-
-
-def _are_workers_busy(job: DueJob) -> bool:
-    workers, queue = job.workers, job.queue.queue
-    return workers is not None and workers.serve(queue) and not workers.claiming.get(queue)

@@ -19,9 +19,7 @@ from tidelog.explain.why.waits import (
     waiting_again,
     wrong_signal,
 )
-from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
-from tidelog.inspection.rests import Rest
 from tidelog.inspection.transactions import advice_for, describe_open
 from tidelog.util.formatting import ago, at, by, first_few, optional, plural, span, until, when
 from tidelog.util.shell import plain, suggest
@@ -32,6 +30,7 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import OperationState
+from tidelog_projections.read.roster import LiveWorker, Roster
 from tidelog_projections.tables.fold import QueueRow
 
 if TYPE_CHECKING:
@@ -58,9 +57,8 @@ class Evidence:
     Attributes:
         diagnostics: what Postgres has about the job.
         lag: the events that Postgres does not have yet; None if it has them all.
-        workers: the partition's active workers; None if they do not matter.
+        roster: the partition's live workers; None if they do not matter.
         held: the open transactions that can hold the job back.
-        rests: the workers that rest in the job's partition.
         behind: why a job that Postgres lacks may still be on its way. None if it cannot be.
     """
 
@@ -70,10 +68,13 @@ class Evidence:
     diagnostics: JobDiagnostics
     lag: PartitionLag | None
     engine: EngineState
-    workers: ActiveWorkers | None
+    roster: Roster | None
     held: Sequence[OpenTransaction] = ()
-    rests: Sequence[Rest] = ()
     behind: str | None = None
+
+    def workers_of(self, job: JobRecord) -> list[LiveWorker] | None:
+        """The live workers of a job's queue. None if they are not known."""
+        return None if self.roster is None else self.roster.serving(job.queue, self.partition)
 
 
 def explain(snapshot: Evidence) -> list[Reason]:
@@ -154,7 +155,7 @@ def _as_due(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> DueJob:
         queue=queue,
         running=diagnostics.leased,
         key=diagnostics.key,
-        workers=snapshot.workers,
+        workers=snapshot.workers_of(job),
         is_paused=job.paused,
     )
 
@@ -246,8 +247,8 @@ def _limited(snapshot: Evidence, queue: QueueRow, found: Sequence[ReasonCode]) -
 
 def _without_worker(snapshot: Evidence, job: JobRecord, found: Sequence[ReasonCode]) -> Iterator[Reason]:
     """Whether no worker with a free slot serves the queue, and why."""
-    workers, queue = snapshot.workers, job.queue
-    if workers is None or workers.claiming.get(queue):
+    roster, workers, queue = snapshot.roster, snapshot.workers_of(job), job.queue
+    if roster is None or workers is None or not all(worker.is_busy for worker in workers):
         return
     if hanging := snapshot.diagnostics.hanging:
         named = first_few([f"{one.wire_name} ({plural(one.attempts, 'attempt')})" for one in hanging])
@@ -262,28 +263,31 @@ def _without_worker(snapshot: Evidence, job: JobRecord, found: Sequence[ReasonCo
             },
         )
     if ReasonCode.WORKERS_BUSY in found:
-        busy = sorted(workers.running[queue])
+        busy = [worker.worker_id for worker in workers]
         yield Reason(
             ReasonCode.WORKERS_BUSY,
-            f"All workers of queue {queue} are busy, or finish their jobs before a shutdown: "
-            f"{first_few(busy)}. Start more workers, or raise their --concurrency.",
+            f"All workers of queue {queue} are busy: {first_few(busy)}. Start more workers, or raise their "
+            "--concurrency.",
             {"queue": queue, "workers": list(busy)},
         )
     if ReasonCode.NO_WORKER in found:
-        others = sorted(workers.all)
+        others = [worker.worker_id for worker in roster.workers]
         active = f" Active in other queues: {first_few(others)}." if others else ""
         yield Reason(
             ReasonCode.NO_WORKER,
-            f"No worker has claimed jobs from queue {queue} in the last {ACTIVE_SECONDS} s.{active} Start "
-            f"one: {suggest('worker', 'MODULE:APP', queues=queue)}.",
-            {"queue": queue, "within_seconds": ACTIVE_SECONDS, "other_workers": list(others)},
+            f"No worker serves queue {queue}.{active} Start one: "
+            f"{suggest('worker', 'MODULE:APP', queues=queue)}.",
+            {"queue": queue, "within_seconds": 0, "other_workers": list(others)},
         )
 
 
 def _resting(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
-    if workers := sorted(
-        {each.worker_id for each in snapshot.rests if each.covers(job.queue, job.wire_name)}
-    ):
+    workers = [
+        worker.worker_id
+        for worker in snapshot.workers_of(job) or ()
+        if any(rest.covers(job.queue, job.wire_name) for rest in worker.rests)
+    ]
+    if workers:
         yield Reason(
             ReasonCode.WORKERS_REST,
             f"These workers keep failing jobs of this queue, so they leave them to the others: "

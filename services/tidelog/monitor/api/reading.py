@@ -14,7 +14,7 @@ from tidelog.admin.views import DoctorView, ObserverView, Time, history_view, jo
 from tidelog.client.building.checking import check_job_id, check_schedule_id
 from tidelog.client.errors import WaitTimeout
 from tidelog.client.freshness import Writes
-from tidelog.inspection.active_workers import WorkerStatus
+from tidelog.inspection.roster import WorkerStatus
 from tidelog.monitor.api.common import (
     V1,
     Key,

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.client.freshness import Writes
-from tidelog.inspection.active_workers import all_active_workers
 from tidelog.log.port import LogError
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.pages.queues import busiest, chart_of, chart_start
@@ -32,9 +31,9 @@ _MAX_RUNNING: Final = 5
 
 
 async def _has_worker(page: Page) -> bool:
-    """Whether any worker asks for jobs. Searches the log, so only for new installations."""
-    log, topics = await page.connections.log(), page.connections.settings.topics
-    return bool((await all_active_workers(log, topics)).all)
+    """Whether any worker is known to be live."""
+    roster = await page.connections.roster()
+    return roster is not None and bool(roster.workers)
 
 
 def _first_enqueue(page: Page) -> str | None:

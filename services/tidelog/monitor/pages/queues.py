@@ -99,7 +99,8 @@ async def list_queues(page: Page) -> Variables:
 
 async def _load_without_jobs(page: Page, name: QueueName) -> QueueLoad:
     """A queue that only its workers know so far. Raises `Problem` if it has none."""
-    if not (await page.connections.active_workers()).serve(name):
+    workers_of = await page.connections.workers_of_queues()
+    if not workers_of(name):
         raise Problem(404, f"There is no queue {name}. It appears when its first job is enqueued.")
     settings = QueueRow(queue=name, partition=partition_of(name, page.connections.settings.partitions))
     depths = dict.fromkeys(JobState, 0)

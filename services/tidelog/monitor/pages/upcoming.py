@@ -20,7 +20,7 @@ from tidelog_projections.tables.fold import QueueRow
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-    from tidelog.inspection.active_workers import ActiveWorkers
+    from tidelog.monitor.connections import WorkersOf
     from tidelog.monitor.rendering.payloads import ShortArguments
     from tidelog_postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
@@ -48,7 +48,7 @@ async def list_upcoming(page: Page) -> Variables:
     period = query["next"] if query.get("next") in _HOURS else "24 hours"
     until = Instant(now + _HOURS[period] * _HOUR)
     projection = await page.connections.tables(Writes.NONE)
-    workers = await page.connections.active_workers()
+    workers_of = await page.connections.workers_of_queues()
     # The template calls `problem` and `reason` with an entry and `found`.
     return {
         "now": now,
@@ -57,8 +57,8 @@ async def list_upcoming(page: Page) -> Variables:
         "periods": list(_HOURS),
         "choices": busiest(page, now),
         "found": _with_arguments(page, projection.read(_entries, now, until, queue)),
-        "problem": partial(_later_problem, workers=workers, now=now),
-        "reason": partial(_reason, workers=workers),
+        "problem": partial(_later_problem, workers_of=workers_of, now=now),
+        "reason": partial(_reason, workers_of=workers_of),
     }
 
 
@@ -90,9 +90,9 @@ async def _with_arguments(page: Page, reading: Awaitable[_Entries]) -> _Entries:
     return found._replace(arguments=await arguments_of(page, found.due + later))
 
 
-def _holds(entry: JobSummary | FutureRun, found: _Entries, workers: ActiveWorkers) -> list[ReasonCode]:
+def _holds(entry: JobSummary | FutureRun, found: _Entries, workers_of: WorkersOf) -> list[ReasonCode]:
     """What would hold an entry back if it were due now."""
-    load = found.loads.get(entry.queue)
+    load, workers = found.loads.get(entry.queue), workers_of(entry.queue)
     if load is None:  # the queue of a schedule that has not run yet
         return holds(
             DueJob(
@@ -108,10 +108,10 @@ def _holds(entry: JobSummary | FutureRun, found: _Entries, workers: ActiveWorker
 
 
 def _later_problem(
-    entry: JobSummary | FutureRun, found: _Entries, workers: ActiveWorkers, now: Instant
+    entry: JobSummary | FutureRun, found: _Entries, workers_of: WorkersOf, now: Instant
 ) -> str:
     """Why a later job will probably not start when it is due."""
-    hold, load = _holds(entry, found, workers)[0], found.loads.get(entry.queue)
+    hold, load = _holds(entry, found, workers_of)[0], found.loads.get(entry.queue)
     if hold in _LASTING:
         return HEADLINES[hold]
     if load is not None and load.is_behind_at(entry.at, now):
@@ -119,6 +119,6 @@ def _later_problem(
     return ""
 
 
-def _reason(job: JobSummary, found: _Entries, workers: ActiveWorkers) -> str:
+def _reason(job: JobSummary, found: _Entries, workers_of: WorkersOf) -> str:
     """Why a due job does not run yet."""
-    return HEADLINES[_holds(job, found, workers)[0]]
+    return HEADLINES[_holds(job, found, workers_of)[0]]

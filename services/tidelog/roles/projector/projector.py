@@ -23,6 +23,7 @@ from tidelog.log.topics import TopicWatch
 from tidelog.log.traffic import BatchLimit
 from tidelog.roles.projector.batching import READ_SECONDS, Batcher
 from tidelog.roles.projector.records import entry_of, store
+from tidelog.roles.projector.roster_repair import RosterRepair
 from tidelog.util.clock import Backoff, Clock, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.codec import UnknownVersion
@@ -167,11 +168,15 @@ class Projector:
         """
         has_ended = asyncio.Event()
         housekeeping = asyncio.create_task(self._keep_house(has_ended), name="tidelog housekeeping")
+        repair = RosterRepair(self._log, self._topics, self._projection)
+        repairing = asyncio.create_task(
+            repair.run(has_ended, lambda: self._assigned - self.stopped.keys()), name="tidelog roster repair"
+        )
         try:
             await self._take_part(stop)
         finally:
             has_ended.set()
-            await housekeeping
+            await asyncio.gather(housekeeping, repairing)
 
     async def _take_part(self, stop: asyncio.Event) -> None:
         while not stop.is_set():

@@ -211,7 +211,7 @@ async def _restore(
         if job.job_id not in reused
     )
     keys = (entry.controls for entry in state.keys.values())
-    await new.restore(queues, state.schedules.values(), jobs, position, keys)
+    await new.restore(queues, state.schedules.values(), jobs, position, keys, snapshot.roster())
 
 
 def _position_before(entries: list[LogEntry], partition: Partition, offset: int) -> ProjectionPosition:

@@ -6,12 +6,16 @@ from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
 
 from tidelog.core.changelog import decode_job, is_job_key, restore
+from tidelog.core.decision import Decision
+from tidelog.core.rules.roster import publish_roster
 from tidelog.core.state.entities import PURGED_JOBS, Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.state_reader import StateReader
+from tidelog_events.commands import PublishRoster
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Partition
+from tidelog_events.transitions import RosterEvent
 
 
 class SpoolFailed(TidelogError):
@@ -57,6 +61,12 @@ class Snapshot:
 
     state: PartitionState
     jobs: SpooledJobs
+
+    def roster(self) -> list[RosterEvent]:
+        """The events with which an engine would publish this roster. They use up sequences of `state`."""
+        decision = Decision(self.state, self.state.now)
+        publish_roster(decision, PublishRoster())
+        return [output for output in decision.outputs if isinstance(output, RosterEvent)]
 
 
 @asynccontextmanager
