@@ -33,7 +33,7 @@ from tidelog_events.wire import NO_TAGS, Tags
 USUAL_INTERVAL: Final = Micros(15 * SECOND)
 """How often a partition hears from each of its workers, unless these are many."""
 LONGEST_INTERVAL: Final = Micros(300 * SECOND)
-"""How often a worker repeats its announcement if other commands show that it is alive, or nobody cares."""
+"""How often a partition hears from a worker that has neither a queue nor a schedule there."""
 MAX_PART_BYTES: Final = 400_000
 MAX_PARTS: Final = 100
 MAX_ANNOUNCED_QUEUES: Final = 5_000

@@ -31,7 +31,7 @@ from tidelog import App, Emitted, Settings
 SECONDS = 180
 ROUNDS = 8
 """How many rounds of jobs each application must complete after each step."""
-APP = "tests.releases.strict_shop:app"
+APP = "tests.releases.declaring_shop:app"
 LOGS = ("postgres", "kafka")
 SINGLE_ROLES = ("projector", "engine", "worker", "observer", "client")
 ROLES = {
@@ -183,6 +183,16 @@ async def _outcomes(dsn: str) -> dict[str, str]:
     return dict(map(tuple, rows))
 
 
+async def _declarations(dsn: str) -> list[str]:
+    """Each change of the declared limit and of the three declared schedules."""
+    connection = await asyncpg.connect(dsn)
+    try:
+        rows = await connection.fetch("SELECT action FROM tidelog.audit WHERE actor LIKE 'app%' ORDER BY 1")
+    finally:
+        await connection.close()
+    return [row["action"] for row in rows]
+
+
 async def _emitted(settings: Settings) -> list[str]:
     async with App(settings).client() as client, asyncio.timeout(SECONDS):
         updates = client.follow(await client.enqueue("book", {}, queue="trips"))
@@ -220,6 +230,8 @@ def audit(site: Site, dsn: str) -> int:
         )
     if (values := asyncio.run(_emitted(site.settings))) != ["shipped"]:
         raise UpgradeFailed(f"a follower has got {values}")
+    if (changes := asyncio.run(_declarations(dsn))) != [*["put_schedule"] * 3, "set_concurrency_limit"]:
+        raise UpgradeFailed(f"the declarations have changed by {changes}")
     site.stop(*reversed(site.running))
     return len(jobs)
 

@@ -31,7 +31,15 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import DeclareLimits, DeclareSchedules, RetireApplication, WatchJob
+from tidelog_events.commands import (
+    Announce,
+    DeclareLimits,
+    DeclareSchedules,
+    PublishRoster,
+    RetireApplication,
+    WatchJob,
+)
+from tidelog_events.identity import partition_of
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
@@ -715,6 +723,37 @@ async def declare_limits(actor):
     await insist(client.execute, check_command(RetireApplication, queue=actor.queue, application="app shop"))
     if actor.rng.random() < 0.5:
         await insist(client.reset_limits, actor.queue)
+    await roll_out(actor)
+
+
+async def roll_out(actor):
+    """Two applications serve a queue. One rolls out a release, which may be aborted, and one is retired."""
+    client, queue = actor.client, actor.queue
+    partition = partition_of(queue, len(actor.ledger.folds))
+
+    async def announce(worker, application, limit, *, leaves=False):
+        job_types = {"rolled-out": {"queue": queue, "retry": {"max_attempts": limit}}}
+        command = check_command(
+            Announce,
+            partition=partition,
+            worker_id=f"{queue}-{worker}",
+            application=f"app {application}",
+            digest=f"{application}-{queue}-{limit}",
+            queues=[queue],
+            declaration={"job_types": job_types, "limits": {queue: {"limit": limit}}},
+            leaves=leaves,
+        )
+        await insist(client.execute, command)
+        await asyncio.sleep(actor.rng.uniform(0, 2))
+
+    workers = [("old", "store"), ("other", "news"), ("new", "store")]
+    workers = [(*each, actor.rng.choice([3, 4, 5])) for each in workers]
+    for worker in workers:
+        await announce(*worker)
+    for worker in actor.rng.sample(workers, 2):  # the third one goes silent
+        await announce(*worker, leaves=True)
+    await insist(client.execute, PublishRoster())
+    await insist(client.execute, check_command(RetireApplication, queue=queue, application="app news"))
 
 
 async def change_schedule(actor):

@@ -4,6 +4,7 @@ import pytest
 from tests.simulation.bad_days import Backlog, BadImport, BehindBadJobs, Harm, Scene, Site, Stream, play
 from tests.simulation.other_process import other_process
 from tests.simulation.troubles import (
+    aborted_rollout,
     absent_engine,
     absent_projector,
     all_workers_failing,
@@ -68,6 +69,7 @@ SCENES = [
     Scene(crash_loop,          Stream(30, rate=2, seconds=3), DEFAULTS,    Harm(0,   60,  140)),
     Scene(poison_job,          Stream(30, rate=2, seconds=3), DEFAULTS,    Harm(0,   10,  70)),
     Scene(deploy,              Stream(60, rate=4, seconds=3), DEFAULTS,    Harm(0,   0,   0.25)),
+    Scene(aborted_rollout,     Stream(200, rate=10),          DEFAULTS,    Harm(0,   0,   61)),
     Scene(stop_behind_a_flood, Backlog(100, seconds=20),      DEFAULTS,    Harm(0,   0,   235, expiries=0)),
     Scene(engine_death,        Stream(60, rate=10),           DEFAULTS,    Harm(0,   0,   11)),
     Scene(flood,               Backlog(60, seconds=20),       DEFAULTS,    Harm(0,   0,   205, expiries=0)),

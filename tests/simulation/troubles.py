@@ -6,6 +6,9 @@ from functools import partial
 from tests.simulation import faults
 
 from tidelog import NewJob, Snooze
+from tidelog.roles.worker.announcement import Announcement
+from tidelog_events.identity import partition_of
+from tidelog_events.limits import Limits
 
 _VICTIM = "worker-0"
 _ENGINE = "engine-0"
@@ -39,6 +42,17 @@ async def snoozing_worker(day):
 
 async def slow_worker(day):
     day.defects[_VICTIM] = partial(asyncio.sleep, 20)
+
+
+async def aborted_rollout(day):
+    """A release allows one job at a time. Its only worker is killed, and nobody reports that."""
+    await asyncio.sleep(_CALM_SECONDS)
+    [queue] = day.queues
+    release = Announcement.of(None, {}, {queue: Limits(limit=1)})
+    [command] = release.with_content(
+        release.command("canary", partition_of(queue, day.setup.partitions), [queue])
+    )
+    await day.client.execute(command)
 
 
 async def worker_death(day):

@@ -17,7 +17,7 @@ async def retire(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """End the limits and remove the schedules that an application has declared. Stop its workers first."""
+    """End the limits, schedules and job types that an application has declared. Stop its workers first."""
     from tidelog.client.methods.base import send_to_all_partitions
     from tidelog_events.commands import RetireApplication
     from tidelog_events.identity import actor_of
@@ -30,18 +30,20 @@ async def retire(
     found = [each for each in replies if isinstance(each, RetirementReply)]
     queues = sorted(queue for each in found for queue in each.queues)
     schedules = sorted(schedule for each in found for schedule in each.schedules)
+    job_types = sorted(name for each in found for name in each.job_types)
     changes = [f"Ended its limits of the queue {each}." for each in queues]
     changes += [f"Removed the schedule {each}." for each in schedules]
+    changes += [f"Ended its job type {each}." for each in job_types]
     if any(each.may_run for each in found):
         kept = (
-            f"The application {name!r} keeps the declarations that an engine has not seen silent for a"
-            " minute. To end them, stop its workers, wait a minute, and repeat this command."
+            f"The application {name!r} keeps the declarations of its workers that may still run. To end"
+            " them, stop these workers, and repeat this command. A killed worker can count for 15 minutes."
         )
         raise CommandFailed("MayRun", " ".join([*changes, kept]))
     if not changes:
-        raise CommandFailed("NotFound", f"No application named {name!r} has declared limits or schedules.")
+        raise CommandFailed("NotFound", f"No application named {name!r} has declared anything.")
     if as_json:
-        print_json({"result": "Ok", "queues": queues, "schedules": schedules})
+        print_json({"result": "Ok", "queues": queues, "schedules": schedules, "job_types": job_types})
         return
     for change in changes:
         print_line(change)

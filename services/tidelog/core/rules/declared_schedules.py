@@ -43,7 +43,7 @@ def review_schedules(decision: Decision, application: str, replies_to: WorkerId 
 
 
 def _review_schedule(decision: Decision, schedule: ScheduleEntry) -> WorkerId | None:
-    """Returns the worker that has become the newest one of the schedule, if one has."""
+    """Returns the worker that takes the schedule over, if one does. It may be of another application."""
     state, schedule_id = decision.state, schedule.schedule_id
     is_spoken_for = False
     for worker_id, declared in state.roster.of_application(schedule.application):
@@ -57,10 +57,13 @@ def _review_schedule(decision: Decision, schedule: ScheduleEntry) -> WorkerId | 
             return worker_id if _hand_over(state, schedule, [worker_id]) else None
     if schedule.declared_by is None or not state.roster.is_whole:
         return None
-    _hand_over(state, schedule, [])
+    is_orphaned = _hand_over(state, schedule, [])
     if is_spoken_for and not schedule.paused:
         remove_undeclared(decision, schedule_id, schedule.application)
-    return None
+    others = (
+        each for each, declared in state.roster.declared.items() if schedule_id in (declared.schedules or ())
+    )
+    return max(others, default=None) if is_orphaned else None
 
 
 def _hand_over(state: PartitionState, schedule: ScheduleEntry, newest: list[WorkerId]) -> bool:

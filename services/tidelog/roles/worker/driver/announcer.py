@@ -28,7 +28,7 @@ from tidelog.roles.worker.outcomes import logger
 from tidelog.util.reply_timeouts import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog.util.shell import suggest
 from tidelog_events.commands import Announce
-from tidelog_events.declarations import LONGEST_INTERVAL, USUAL_INTERVAL
+from tidelog_events.declarations import USUAL_INTERVAL
 from tidelog_events.identity import (
     ClientId,
     CommandId,
@@ -46,6 +46,8 @@ from tidelog_events.replies import AnnouncementReply, DeclarationReply, InvalidR
 PutSchedules: TypeAlias = Callable[[tuple[ScheduleId, ...]], None]
 
 _PREFIX: Final = "announce-"
+_ROUNDS_OF_CLAIMS: Final = 20
+"""Where claims show that the worker is alive, it announces itself only after so many intervals."""
 _START_SECONDS: Final = 1.0
 """How long all queues wait for the slowest partition, so that the first slots go to the most urgent ones."""
 
@@ -194,8 +196,8 @@ class Announcer:
             addressee.is_confirmed = True
             if isinstance(reply, AnnouncementReply) and reply.interval_seconds is not None:
                 addressee.interval = reply.interval_seconds / SECOND
-                claims_renew = bool(addressee.command.queues)
-                addressee.due_at = now + (LONGEST_INTERVAL / SECOND if claims_renew else addressee.interval)
+                rounds = _ROUNDS_OF_CLAIMS if addressee.command.queues else 1
+                addressee.due_at = now + rounds * addressee.interval
 
     def _note_requests(self, reply: Reply) -> None:
         if isinstance(reply, AnnouncementReply | DeclarationReply) and reply.missing:
