@@ -174,7 +174,7 @@ def test_a_worker_rests_from_one_type_and_tries_a_job_after_each_rest(backlog):
     for backlog.now in range(1, 10):
         backlog.end("broken", playing.failure, granted := backlog.claim("broken", 10))
         tries += [backlog.now] * len(granted)
-    assert tries == [1, 3, 7]
+    assert tries == [1, 4, 8]  # the first trial is retried at 3
 
 
 def test_a_success_ends_a_rest(backlog):

@@ -4,7 +4,7 @@ import gc
 import sys
 
 from tests.core import playing
-from tests.core.stored import StoredPartition, events_of
+from tests.core.stored import StoredPartition, events_without_roster
 
 from tidelog.core.changelog import take_changes
 from tidelog.core.decide import decide, fire_timers
@@ -16,7 +16,9 @@ def run_a_job_of_each(partition, tenants, now):
     """Returns how many Python functions one of the claims has called."""
 
     def do(command):
-        return events_of(decide(partition.state, parse_command(command), now, (partition.state.sequence,)))
+        return events_without_roster(
+            decide(partition.state, parse_command(command), now, (partition.state.sequence,))
+        )
 
     for tenant in range(tenants):
         do(playing.enqueue(f"q/{now}-{tenant}", concurrency_key=str(tenant)))
@@ -43,10 +45,11 @@ def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
 
     partition.commit()
     assert len(partition.restart().state.key_buckets) == 500
+    fire_timers(partition.state, Instant(SECOND))  # the roster continues
     assert partition.state.next_timer() == 2 * SECOND
     fire_timers(partition.state, Instant(2 * SECOND))
     partition.commit()
-    assert {key for key in partition.changelog if not key.startswith("q/")} == {"q", "@position"}
+    assert {key for key in partition.changelog if not key.startswith("q/")} == {"q", "~@w", "@position"}
 
 
 def test_only_the_keys_that_were_idle_for_the_shortest_time_are_remembered(monkeypatch):
@@ -64,7 +67,7 @@ def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
     partition = StoredPartition()
 
     def do(command):
-        return events_of(decide(partition.state, parse_command(command), Instant(0), ()))
+        return events_without_roster(decide(partition.state, parse_command(command), Instant(0), ()))
 
     do({"type": "set_fairness", "queue": "q", "fair": True})
     do(playing.enqueue("q/first"))
@@ -97,7 +100,7 @@ def test_the_rate_of_a_key_holds_after_a_takeover():
     partition = StoredPartition()
 
     def do(command, now=0):
-        return events_of(decide(partition.state, parse_command(command), Instant(now), ()))
+        return events_without_roster(decide(partition.state, parse_command(command), Instant(now), ()))
 
     do({"type": "set_key_rate_limit", "limit": 1, "queue": "q"})
     for key in "ab":

@@ -74,6 +74,7 @@ def test_the_table_of_retentions_has_the_defaults_of_the_code() -> None:
     rows = {
         "idempotency_keys": "Idempotency-Key",
         "worker_shares": "an idle worker in the dashboard",
+        "roster": "an idle worker in the dashboard",
         "failure_groups": "an empty failure group",
         "queue_activity": "the statistics of queues",
     }

@@ -66,7 +66,7 @@ async def test_a_chain_of_steps_needs_few_transactions(site, monkeypatch):
         [succeeded] = await until(lambda: site.events("succeeded"))
     assert succeeded["output"] == sum(range(120))
     assert [event["name"] for event in site.events("step_recorded")] == [f"s{n}" for n in range(120)]
-    assert len(site.transactions) <= 6
+    assert len([each for each in site.transactions if any("job_id" in event for event in each)]) <= 6
 
 
 @pytest.mark.parametrize("change", ["pause", "limit"])

@@ -354,7 +354,8 @@ async def test_the_payloads_of_a_backlog_leave_the_memory_and_come_back(
         for entry in entries:
             event = decode_transition(entry.value)
             jobs.apply(event, entry.offset)
-            assert await jobs.find(event, entry.offset) == records[event.sequence]
+            if entry.key != b"@roster":
+                assert await jobs.find(event, entry.offset) == records[event.sequence]
             most = max(most, tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
