@@ -11,6 +11,7 @@ from tidelog.handler.signature import DefinitionError, HandlerSignature, Payload
 from tidelog.topics.output_record import OutputRecord
 from tidelog.topics.source_record import StoredRecord
 from tidelog.util.annotations import signature_of
+from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL
 
@@ -21,8 +22,8 @@ class RecordUndecodable(TidelogError):
     """The value of a source's record cannot become the handler's argument. A later release may decode it."""
 
 
-class RecordNotStored(RecordUndecodable):
-    """A source's record is too large for a job, so no worker will ever get its value."""
+class RecordRefused(RecordUndecodable):
+    """A record is too large or has not given its job the declared keys, so no worker will ever run it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,8 @@ class Source:
         decode: turns the bytes of a value into that argument. It runs in the worker, before each attempt.
             By default the value is JSON. It is not called for a tombstone, whose argument is None.
         start: where the source begins when it first runs: `"now"` or `"beginning"`.
-        ordered: whether records with the same key run one after another.
+        ordered: whether records with the same key run one after another. A declared `order_key` or
+            `debounce` takes the place of this order.
         max_waiting: the source pauses while this many of its jobs have not ended.
         max_waiting_bytes: it also pauses while the payloads of these jobs have this size.
         isolate_partitions: whether each partition has an equal share of these bounds, and pauses alone.
@@ -147,13 +149,33 @@ def check_topics(what: str, signature: HandlerSignature, source: Source | None, 
         )
 
 
+def check_source_options(
+    what: str, source: Source, declared: JobTypeDeclaration, *, is_encrypted: bool
+) -> None:
+    """Raise `DefinitionError` unless a source can give its jobs the declared options."""
+    if source.decode is not None and declared.values:
+        raise DefinitionError(
+            f"The source of {what} has a `decode`, which runs only in workers, so no key or tag can name an "
+            "argument. Let its handler start a job that has them, with ctx.follow_up."
+        )
+    if declared.data_key is not None and not is_encrypted:
+        raise DefinitionError(f"{what} has a source and a data_key, so its App needs an encryption.")
+    if declared.key is not None and source.isolate_partitions:
+        raise DefinitionError(
+            f"{what} declares a key, so the ids of its jobs do not say from which partition they come. "
+            "Remove isolate_partitions from its source, or declare a unique_key instead."
+        )
+
+
 def arguments_of(stored: StoredRecord, source: Source, signature: HandlerSignature) -> dict[str, object]:
     """The handler's arguments for a record. Raises `RecordUndecodable`, or what `source.decode` raises."""
     if stored.too_large is not None:
-        raise RecordNotStored(
+        raise RecordRefused(
             f"{stored.position} has {stored.too_large:,} bytes, which do not fit into the payload of a job "
             "(64 KiB). No requeue can help: skip it"
         )
+    if stored.unfit is not None:
+        raise RecordRefused(f"{stored.unfit}. Its job lacks the declared keys, so no requeue can help")
     name, is_null = signature.parameters[0].name, bytes(stored.value) == NULL
     given: bytes | dict[str, object] | None
     if source.decode is not None and not is_null:

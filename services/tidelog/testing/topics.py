@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
@@ -9,15 +10,16 @@ from typing import Any, NamedTuple
 from pydantic_core import to_json
 
 from tidelog.client.client import Client
+from tidelog.encryption import DataKeyErased
 from tidelog.log.port import Record
 from tidelog.roles.observer.topics.records import (
     SKIP_ACTOR,
     SinkOutputs,
-    SourceJobs,
     dead_letter_of,
     is_failure,
     stored_record,
 )
+from tidelog.roles.observer.topics.source_jobs import SourceJobs
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.testing.assertions import without_waiting
 from tidelog.testing.engine import VirtualEngine
@@ -77,9 +79,15 @@ class VirtualTopics:
             self._engine.now // 1_000,
         )
         self._produced[topic].append(record)
-        commands = [source.enqueue_of(record) for source in sources]
-        await self._client.execute_enqueues(commands)
-        return [str(command.job_id) for command in commands]
+        return [await self._enqueue(source, record) for source in sources]
+
+    async def _enqueue(self, source: SourceJobs, record: Record) -> str:
+        """Returns the id of the record's job, or of the job that has its `unique_key`."""
+        [command] = await source.enqueues_of([record])
+        [reply] = await self._client.execute_enqueues([command])
+        if (unfit := source.after_refusal(record, command, reply)) is not None:
+            [reply] = await self._client.execute_enqueues([command := unfit])
+        return str(getattr(reply, "job_id", None) or command.job_id)
 
     def written(self, topic: str) -> list[SinkRecord]:
         """As `Harness.written`."""
@@ -109,12 +117,17 @@ class VirtualTopics:
         return {job.wire_name: job.source.dead_letter_topic for job in self._registry if job.source}
 
     def _skips_after(self, event: Transition) -> list[bytes]:
-        if is_failure(event) and self._dead_letter_topics().get(event.wire_name) and self._stored(event):
-            return [encode_command(Skip(job_id=event.job_id, actor=SKIP_ACTOR))]
-        return []
+        if not is_failure(event) or not self._dead_letter_topics().get(event.wire_name):
+            return []
+        with suppress(DataKeyErased):
+            if without_waiting(stored_record(partial(self._job, event), self._client.codec)) is None:
+                return []
+        return [encode_command(Skip(job_id=event.job_id, actor=SKIP_ACTOR))]
 
     def _stored(self, event: Transition) -> StoredRecord | None:
-        return without_waiting(stored_record(partial(self._job, event), self._client.codec))
+        with suppress(DataKeyErased):
+            return without_waiting(stored_record(partial(self._job, event), self._client.codec))
+        return None
 
     async def _job(self, event: Transition) -> JobRecord | None:
         return self._engine.ledger.job_after(event)

@@ -1,7 +1,8 @@
 """The payload of a job that a source has made of a record.
 
 The source only wraps the record. The worker decodes it, so a decoder that fails is retried like a handler,
-blocks no other key, and can be mended before a requeue.
+blocks no other key, and can be mended before a requeue. But a job gets its declared keys at its enqueue or
+never, so a record that gives none is marked, and no worker runs it.
 """
 
 from contextlib import suppress
@@ -60,7 +61,8 @@ class StoredRecord(msgspec.Struct, omit_defaults=True):
     """A record as a payload. It has one of `value` (JSON), `raw`, and `too_large` (its size in bytes).
 
     Only for a dead-letter topic, `exact` says that `value` has the record's bytes, and that null is a
-    tombstone. `digest` then identifies a record that is too large.
+    tombstone. `digest` then identifies a record that is too large. `unfit` says why the record has not
+    given its job the declared keys.
     """
 
     head: _RecordHead = msgspec.field(name="$record")
@@ -69,6 +71,7 @@ class StoredRecord(msgspec.Struct, omit_defaults=True):
     too_large: int | None = None
     exact: bool = False
     digest: str | None = None
+    unfit: str | None = None
 
     @staticmethod
     def parse(payload: bytes) -> StoredRecord | None:
@@ -112,7 +115,7 @@ class StoredRecord(msgspec.Struct, omit_defaults=True):
         """Whether this incomplete payload was made from `record`. The topic may have been replaced since."""
         if self.too_large is not None:
             return self.too_large == _size(record) and self.digest in (None, _digest(record))
-        return self == _stored_record(record, is_json=True)
+        return replace(self, unfit=None) == _stored_record(record, is_json=True)
 
     def as_payload(self, name: str) -> bytes | None:
         """The payload with the value as the argument `name`. None if the value is not JSON."""
@@ -124,7 +127,9 @@ _DECODER: Final = msgspec.json.Decoder(StoredRecord)
 _ENCODER: Final = msgspec.json.Encoder()
 
 
-def payload_of(record: Record, max_bytes: int, *, is_json: bool, is_exact: bool = False) -> JsonBytes:
+def payload_of(
+    record: Record, max_bytes: int, *, is_json: bool, is_exact: bool = False, unfit: str | None = None
+) -> JsonBytes:
     """The payload for a record. If that would have more than `max_bytes`, it has only the position.
 
     With `is_exact`, JSON keeps its whitespace and its digits, if there is room for them.
@@ -135,6 +140,7 @@ def payload_of(record: Record, max_bytes: int, *, is_json: bool, is_exact: bool 
         is_same = record.value is None or NULL != record.value == stored.data
         forms.insert(0, replace(stored, exact=True) if is_same else _stored_record(record, is_json=False))
     for form in forms:
+        form.unfit = unfit
         if len(payload := _ENCODER.encode(form)) <= max_bytes:
             return JsonBytes(payload)
     position, digest = _RecordHead(*record[:3]), _digest(record) if is_exact else None

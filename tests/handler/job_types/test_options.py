@@ -128,7 +128,6 @@ def test_a_value_that_cannot_be_a_key_is_refused(hint, value, template, error, r
         ({"debounce": Debounce("{number}", quiet=-1, at_most=1)}, "quiet_seconds"),
         ({"debounce": DEBOUNCE, "order_key": "{number}"}, "cannot be combined with order_key"),
         ({"debounce": DEBOUNCE, "key": "k-{number}"}, "would drop the changes"),
-        ({"concurrency_key": "{number}", "source": "orders"}, "has a source"),
     ],
 )
 def test_a_mistake_is_refused_at_the_declaration(options, reason):

@@ -11,7 +11,7 @@ from typing import Final
 from tidelog.client.lazy_projection import LazyProjection
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.topics import Source
-from tidelog.roles.observer.topics.records import job_id_prefix
+from tidelog.roles.observer.topics.source_jobs import job_id_prefix
 from tidelog.util.formatting import plural
 from tidelog_events.commands import Enqueue
 from tidelog_events.errors import TidelogError

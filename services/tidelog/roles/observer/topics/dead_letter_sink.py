@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import unexpected_reply
+from tidelog.encryption import DataKeyErased
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.observer.context import FindJob
@@ -41,7 +42,14 @@ class DeadLetterSink(TopicWriter):
         self._dispatcher, self._failed = await self._open_dispatcher(stack), []
 
     async def _records_of(self, event: JobEvent, find_job: FindJob) -> list[OutputRecord]:
-        if not is_failure(event) or (stored := await stored_record(find_job, self._using.codec)) is None:
+        if not is_failure(event):
+            return []
+        try:
+            stored = await stored_record(find_job, self._using.codec)
+        except DataKeyErased:  # it gets no copy, but must not block its order key
+            self._leave_out(event.job_id)
+            return []
+        if stored is None:
             return []
         letter = await dead_letter_of(event, stored, self._fetch)
         self._failed.append(event.job_id)

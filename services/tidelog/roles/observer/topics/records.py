@@ -1,28 +1,23 @@
-"""Turns a source's record into an enqueue, and the end of a job into records. The harness does the same."""
+"""Turns the end of a job into the records of a sink or a dead-letter topic. The harness does the same."""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from hashlib import blake2b
-from typing import Any, Final, TypeGuard, cast
+from contextlib import suppress
+from typing import Final, TypeGuard, cast
 
-from tidelog.client.building.ids import new_id
 from tidelog.encryption import DataKeyErased
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.topics import Sink, Source
+from tidelog.handler.topics import Sink
 from tidelog.log.port import Record
 from tidelog.observer.context import FindJob
 from tidelog.topics.aliases import OutputAliases
-from tidelog.topics.groups import group_id
 from tidelog.topics.output_record import OutputRecord
-from tidelog.topics.requests import SourceReplay
-from tidelog.topics.source_record import SourceRecord, StoredRecord, payload_of
+from tidelog.topics.source_record import SourceRecord, StoredRecord
 from tidelog.values.codec import ValueCodec
-from tidelog_events.bounds import MAX_CONTROL_KEY_CHARS, MAX_PAYLOAD_BYTES, cut_text
-from tidelog_events.commands import Enqueue
+from tidelog_events.bounds import cut_text
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import OF_SOURCE, CommandId, JobId
+from tidelog_events.identity import OF_SOURCE
 from tidelog_events.jsontext import NULL, loads
-from tidelog_events.specs import traceparent_in
 from tidelog_events.transitions import (
     DeadLettered,
     JobEvent,
@@ -35,77 +30,9 @@ from tidelog_events.unset_fields import complete_text
 
 _logger: Final = logging.getLogger("tidelog.observer")
 
-_TOPIC_CHARS: Final = 50
-"""How much of a topic's name fits into a job's key, beside the largest partition and offset."""
 _CAUSE_BYTES: Final = 1_000
 SKIP_ACTOR: Final = "dead-letter-topic"
 """Who has skipped a failed job, in the audit."""
-
-
-def job_id_prefix(job: AnyJobDefinition, source: Source) -> str:
-    """How the ids of a source's jobs begin. The partition follows."""
-    return f"{job.queue}/{source.topic[:_TOPIC_CHARS]}:"
-
-
-class SourceJobs:
-    """Makes the jobs of one source.
-
-    Args:
-        topic_id: tells the topic from an earlier one with the same name.
-        replays: the ranges of records that an operator runs again.
-    """
-
-    def __init__(
-        self,
-        job: AnyJobDefinition,
-        source: Source,
-        topic_id: str,
-        codec: ValueCodec,
-        replays: Iterable[SourceReplay] = (),
-    ) -> None:
-        own = (each for each in replays if (each.topic, each.topic_id) == (source.topic, topic_id))
-        self._replays = sorted(own, reverse=True)
-        self._job = job
-        self._options: dict[str, Any] = job.job_type.options.constants
-        self._source = source
-        self._codec, self._key = codec, codec.key
-        bound = codec.bound(MAX_PAYLOAD_BYTES)
-        self._max_bytes = bound if self._key is None else self._key.capacity(bound)
-        self._prefix = job_id_prefix(job, source)
-        self._name = group_id("", job.wire_name)
-        self._origin = f"{self._name} {source.topic} {topic_id}"
-
-    def enqueue_of(self, record: Record) -> Enqueue:
-        """The enqueue of a record. Each process gives it the same job id, however often it reads it."""
-        tokens = (f" {each.token}" for each in self._replays if each.covers(record.partition, record.offset))
-        replay = next(tokens, "")
-        # The time tells two records at one offset apart, even if the brokers have no topic ids.
-        digest = blake2b(f"{self._origin} {record.written_at}{replay}".encode(), digest_size=8).hexdigest()
-        is_ordered = self._source.ordered and record.key is not None
-        is_exact = self._source.dead_letter_topic is not None
-        command = Enqueue(
-            command_id=CommandId(new_id()),
-            job_id=JobId(f"{self._prefix}{record.partition}:{record.offset}:{digest}"),
-            wire_name=self._job.wire_name,
-            payload=payload_of(
-                record, self._max_bytes, is_json=self._source.decode is None, is_exact=is_exact
-            ),
-            order_key=self._order_key(record.key or b"") if is_ordered else None,
-            trace_context=traceparent_in(record.headers),
-            **self._options,
-        )
-        return self._codec.encrypt_command(command)
-
-    def _order_key(self, key: bytes) -> str:
-        """The order key for the key of a record.
-
-        It includes the job type, so that a failed job does not stop the jobs of another type. Order keys are
-        never encrypted, so an application with encryption gets a digest instead.
-        """
-        readable = f"{self._name}:{key.decode(errors='surrogateescape')}"
-        if self._key is None and len(readable) <= MAX_CONTROL_KEY_CHARS and readable.isprintable():
-            return readable
-        return "#" + blake2b(b"%b:%b" % (self._name.encode(), key), digest_size=16).hexdigest()
 
 
 class SinkOutputs:
@@ -134,7 +61,10 @@ class SinkOutputs:
             return []
         # A newer release may have added a source.
         has_source = self._job.source is not None or OF_SOURCE.search(event.job_id)
-        stored = await stored_record(find_job, self._codec) if has_source and sink.key is None else None
+        stored = None
+        if has_source and sink.key is None:
+            with suppress(DataKeyErased):
+                stored = await stored_record(find_job, self._codec)
         if sink.records is not None:
             return _as_records(sink.records(loads(output), None if stored is None else stored.record))
         key = None if stored is None else stored.key
@@ -145,13 +75,15 @@ class SinkOutputs:
 
 
 async def stored_record(find_job: FindJob, codec: ValueCodec) -> StoredRecord | None:
-    """The record that a job was made of, if any. Raises `TidelogError` if the job cannot be read."""
+    """The record that a job was made of, if any.
+
+    Raises:
+        DataKeyErased: nobody may see the record any more.
+        TidelogError: the job cannot be read.
+    """
     if (found := await find_job()) is None:
         raise TidelogError("the log no longer has the job, so its record and its key are unknown")
-    try:
-        return StoredRecord.parse((await codec.decode_or_guard(found)).payload)
-    except DataKeyErased:  # the jobs of a source have no data key
-        return None
+    return StoredRecord.parse((await codec.decode_or_guard(found)).payload)
 
 
 def is_failure(event: Transition) -> TypeGuard[DeadLettered | Quarantined | LeaseExpired]:

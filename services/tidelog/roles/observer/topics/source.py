@@ -6,6 +6,7 @@ the jobs are created in that order, even if a process that has lost the partitio
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
@@ -40,7 +41,7 @@ from tidelog.roles.observer.topics.consumer import (
     TopicConsumer,
     logger,
 )
-from tidelog.roles.observer.topics.records import SourceJobs
+from tidelog.roles.observer.topics.source_jobs import SourceJobs
 from tidelog.topics.groups import SOURCE, Halt, group_id
 from tidelog.topics.requests import OperatorRequests, SourceReplay, request_record
 from tidelog.util.clock import pause
@@ -48,7 +49,7 @@ from tidelog.util.shell import plain, suggest
 from tidelog_events.commands import Enqueue
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
-from tidelog_events.replies import Result
+from tidelog_events.replies import Reply, Result
 
 _FULL_SECONDS: Final = 0.1
 """How often a paused source looks for room."""
@@ -193,10 +194,8 @@ class SourceConsumer(TopicConsumer):
             batches = {number: await self._fitting(held[number], rooms[number], jobs) for number in held}
             if commands := [command for batch in batches.values() for command in batch]:
                 replies = await dispatcher.execute_all("enqueue", commands, REPLY_SECONDS)
-                for command, reply in zip(commands, replies, strict=True):
-                    if reply.result not in (Result.OK, Result.DUPLICATE):
-                        raise unexpected_reply(reply, f"enqueue of {command.job_id}")
-                    self.metrics.records["enqueued" if reply.result is Result.OK else "duplicate"] += 1
+                records = [each for number, batch in batches.items() for each in held[number][: len(batch)]]
+                replies += await self._set_aside(records, commands, replies, jobs, dispatcher)
                 for number, batch in batches.items():
                     self._backlog.add(replies[-1], number, batch)
                     if rest := held.pop(number)[len(batch) :]:
@@ -210,12 +209,38 @@ class SourceConsumer(TopicConsumer):
             return dict.fromkeys(held, Halt.FAILING.note(str(error)))
         return {number: Halt.PAUSED.note(self._backlog.why_full(number, rooms[number])) for number in held}
 
+    async def _set_aside(
+        self,
+        records: list[Record],
+        commands: list[Enqueue],
+        replies: list[Reply],
+        jobs: SourceJobs,
+        dispatcher: Dispatcher,
+    ) -> list[Reply]:
+        """Count the replies, and enqueue the refused records as unfit. Returns the replies to these."""
+        unfit = []
+        for record, command, reply in zip(records, commands, replies, strict=True):
+            if (instead := jobs.after_refusal(record, command, reply)) is None:
+                self._count(command, reply)
+            else:
+                unfit.append(await self._store(instead))
+        replies = await dispatcher.execute_all("enqueue", unfit, REPLY_SECONDS) if unfit else []
+        for command, reply in zip(unfit, replies, strict=True):
+            self._count(command, reply)
+        return replies
+
+    def _count(self, command: Enqueue, reply: Reply) -> None:
+        """Raise unless the record has a job, or another job has its declared `key` or `unique_key`."""
+        if reply.result not in (Result.OK, Result.DUPLICATE, Result.CONFLICT):
+            raise unexpected_reply(reply, f"enqueue of {command.job_id}")
+        self.metrics.records["enqueued" if reply.result is Result.OK else "duplicate"] += 1
+
     async def _fitting(self, records: list[Record], room: SourceRoom, jobs: SourceJobs) -> list[Enqueue]:
-        commands = []
-        for record in records:
+        commands: list[Enqueue] = []
+        for command in await jobs.enqueues_of(records[: math.ceil(room.jobs)] if room.is_free else []):
             if not room.is_free:
                 break
-            commands.append(await self._store(jobs.enqueue_of(record)))
+            commands.append(await self._store(command))
             room.take(1, len(commands[-1].payload))
         return commands
 
