@@ -11,8 +11,9 @@ import orjson
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from bench.figures import Figure
+from bench.flood_jobs import calm
 from bench.installation import Installation, RunningRole, running
-from bench.jobs import noop
+from bench.jobs import QUEUE, noop
 from bench.measures import Load, Values
 from bench.topic_jobs import SLOW_SECONDS, echo
 from tidelog.log.port import NewRecord, Reader, TopicPartition, TopicSpec
@@ -24,6 +25,10 @@ _ROUNDS: Final = 3
 _PLAIN_RECORDS: Final = 100
 _BACKLOG_PER_JOB: Final = 50
 """By default, the backlog has a million records."""
+_FLOOD_APP: Final = "bench.flood_jobs:app"
+_FLOOD_PER_JOB: Final = 10
+"""By default, the flood has 200,000 records."""
+_CALM_SECONDS: Final = 0.1
 _SECONDS: Final = 60.0
 
 PLAIN = Figure("handlers of 50 ms: a plain aiokafka loop", "jobs/s")
@@ -42,6 +47,10 @@ PAUSED_MEMORY = Figure("the same: the source is paused, no worker runs", "MB")
 TENTH_MEMORY = Figure("the same: a tenth has run", "MB")
 HALF_MEMORY = Figure("the same: half has run", "MB")
 END_MEMORY = Figure("the same: all have run", "MB")
+FLOOD = Figure("flood in the topic of a source", "records")
+CALM_JOBS = Figure("jobs of another queue in its partition, one after another", "jobs")
+CALM_MEDIAN = Figure("from their enqueue to their start, median", "ms")
+CALM_LONGEST = Figure("the same, longest", "ms", None, 2_000)
 
 
 async def _rates(installation: Installation, load: Load) -> Values:
@@ -115,17 +124,47 @@ async def _backlog(installation: Installation, load: Load) -> Values:
     return values
 
 
+async def _flood(installation: Installation, load: Load) -> Values:
+    """Flood the topic of a source, and time the jobs of another queue until all of the flood has run."""
+    records = _FLOOD_PER_JOB * load.jobs
+    async with (
+        installation.projector(),
+        _observing(installation, _FLOOD_APP) as observe,
+        installation.worker(load.concurrency, _FLOOD_APP) as worker,
+    ):
+        await installation.client.call(calm.job(), timeout=_SECONDS)
+        watch = await installation.watch()
+
+        async def run_flood() -> None:
+            await _produce(installation, "flood", records, keys=0)
+            left = records
+            while left:
+                finished = await watch.succeeded(left, installation.engine, worker, observe)
+                left -= sum(job.job_id.startswith(f"{QUEUE}/") for job in finished)
+
+        delays: list[float] = []
+        async with asyncio.TaskGroup() as group:
+            flooding = group.create_task(run_flood())
+            while not flooding.done():
+                sent = time.time()
+                delays.append(1_000 * (await installation.client.call(calm.job(), timeout=_SECONDS) - sent))
+                await asyncio.sleep(_CALM_SECONDS)
+        await watch.close()
+    return {FLOOD: records, CALM_JOBS: len(delays), CALM_MEDIAN: median(delays), CALM_LONGEST: max(delays)}
+
+
 @asynccontextmanager
-async def _observing(installation: Installation) -> AsyncIterator[RunningRole]:
+async def _observing(installation: Installation, app: str = _APP) -> AsyncIterator[RunningRole]:
     await _create_topics(installation)
     arguments = (installation.address, installation.topics, installation.folder)
-    async with running(["observe", _APP], *arguments) as observe:
+    async with running(["observe", app], *arguments) as observe:
         yield observe
 
 
 async def _create_topics(installation: Installation) -> None:
     names = (
-        f"{installation.topics.prefix}.{name}" for name in ("slow", "empty", "echo", "out", "loop", "copy")
+        f"{installation.topics.prefix}.{name}"
+        for name in ("slow", "empty", "echo", "out", "loop", "copy", "flood")
     )
     await installation.log.create_topics([TopicSpec(name, 1) for name in names])
 
@@ -188,4 +227,4 @@ async def _copying_loop(installation: Installation, count: int) -> float:
     return count / seconds
 
 
-TOPIC_MEASURES: Final = {"topics": _rates, "topic-backlog": _backlog}
+TOPIC_MEASURES: Final = {"topics": _rates, "topic-backlog": _backlog, "topic-flood": _flood}

@@ -56,6 +56,11 @@ def parse_template(template: str) -> tuple[list[str], list[str]]:
     return literals, names
 
 
+def is_marked(key: str) -> bool:
+    """Whether a key ends as a marked text does."""
+    return _MARK in key and _MARKED.search(key) is not None
+
+
 class KeyBounds(NamedTuple):
     """The length that a kind of key may have, and the characters that it must not have."""
 
@@ -98,7 +103,7 @@ class KeyTemplate:
         plain = self.plain(texts)
         if len(plain) > bounds.max_chars or bounds.forbidden.search(plain):
             return self.marked(texts, bounds)
-        if _MARK in plain and _MARKED.search(plain):
+        if is_marked(plain):
             return self.marked(texts, bounds)
         return plain if self.keeps(plain, texts) else self.marked(texts, bounds)
 

@@ -115,7 +115,10 @@ async def test_the_deploy_check_is_not_green_while_a_job_has_no_known_owner(sett
     story.enqueue("removed/1")
     async with showing(story, monitor_of(settings)) as browser:
         page = (await browser.get("/check")).text
-    assert ("verdict good" in page, "no handler for 1 waiting job in removed" in page) == (False, True)
+    assert ("verdict good" in page, "no handler for 1 waiting job or schedule in removed" in page) == (
+        False,
+        True,
+    )
     assert "The check ran <time" in page
 
 

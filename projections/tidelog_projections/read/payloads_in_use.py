@@ -14,14 +14,23 @@ from tidelog_projections.tables.statistics import OTHER
 if TYPE_CHECKING:
     from tidelog_postgres.connection import Connection
 
-_LIVE: Final = """
-SELECT state_ordinal, at, job_id, queue, wire_name, payload, returned FROM tidelog.jobs
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
+_JOBS: Final = """
+SELECT state_ordinal, at, job_id, queue, wire_name, payload, returned,
+    concurrency_key, order_key, unique_key, debounce_until, workflow_id, schedule_id
+FROM tidelog.jobs"""
+_LIVE: Final = f"""{_JOBS}
 WHERE state_ordinal < 3 AND (state_ordinal, at, job_id) > ($1, $2, $3)
 ORDER BY state_ordinal, at, job_id LIMIT 200
 """
+_STOPPING: Final = f"""{_JOBS}
+WHERE order_position IS NOT NULL AND state_ordinal > 2 AND wire_name = ANY($1) AND job_id > $2
+ORDER BY job_id LIMIT 200
+"""
+_CONTROLLED: Final = "SELECT DISTINCT queue, concurrency_key FROM tidelog.key_controls"
 _STEPS: Final = (
-    f"SELECT {STEP_FIELDS}, job_id FROM tidelog.job_steps"  # noqa: S608  only our own identifiers
-    " WHERE job_id = ANY($1) ORDER BY job_id, position"
+    f"SELECT {STEP_FIELDS}, job_id FROM tidelog.job_steps WHERE job_id = ANY($1) ORDER BY job_id, position"
 )
 _REQUEUES: Final = "SELECT count(*) FROM tidelog.audit WHERE target = $1 AND action = 'requeue' AND at >= $2"
 _DEAD_LETTERS: Final = (
@@ -29,7 +38,7 @@ _DEAD_LETTERS: Final = (
     " WHERE state_ordinal IN (5, 6) AND wire_name = ANY($1) GROUP BY queue, wire_name"
 )
 _SCHEDULES: Final = """
-SELECT schedule_id, queue, wire_name, payload FROM tidelog.schedules
+SELECT schedule_id, queue, wire_name, payload, concurrency_key, order_key FROM tidelog.schedules
 WHERE schedule_id > $1 ORDER BY schedule_id LIMIT 200
 """
 _LAST_ENQUEUES: Final = """
@@ -40,7 +49,7 @@ GROUP BY queue, wire_name ORDER BY sum(enqueued) DESC
 
 
 class LiveJob(NamedTuple):
-    """A job that has not ended."""
+    """A job that has not ended, or that stops its order key."""
 
     state_ordinal: int
     at: Instant
@@ -49,6 +58,12 @@ class LiveJob(NamedTuple):
     wire_name: str
     payload: JsonBytes
     returned: int
+    concurrency_key: str | None
+    order_key: str | None
+    unique_key: str | None
+    debounce_until: Instant | None
+    workflow_id: str | None
+    schedule_id: ScheduleId | None
     steps: list[StepValue]
 
 
@@ -67,6 +82,8 @@ class SchedulePayload(NamedTuple):
     queue: QueueName
     wire_name: str
     payload: JsonBytes
+    concurrency_key: str | None
+    order_key: str | None
 
 
 class LastEnqueue(NamedTuple):
@@ -85,6 +102,19 @@ async def live_jobs(connection: Connection, after: LiveJob | None) -> list[LiveJ
     for row in await connection.fetch(_STEPS, list(jobs)):
         jobs[row["job_id"]].steps.append(read_step(row))
     return list(jobs.values())
+
+
+async def stopping_jobs(
+    connection: Connection, wire_names: list[str], after: LiveJob | None
+) -> list[LiveJob]:
+    """The next page of the failed jobs of these types that stop their order keys, without their steps."""
+    rows = await connection.fetch(_STOPPING, wire_names, "" if after is None else after.job_id)
+    return [LiveJob(**dict(row), steps=[]) for row in rows]
+
+
+async def controlled_keys(connection: Connection) -> list[tuple[str, str]]:
+    """The queue, which may be `*`, and the concurrency key of each key with controls."""
+    return [tuple(row) for row in await connection.fetch(_CONTROLLED)]
 
 
 async def job_past(connection: Connection, job_id: JobId) -> JobPast | None:

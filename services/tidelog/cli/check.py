@@ -35,7 +35,10 @@ async def check(
     days: Annotated[int, typer.Option(min=0, max=400, help="Days of the log to sample.")] = 35,
     ignore: Annotated[
         list[str] | None,
-        typer.Option(metavar="WIRE_NAME", help="Ignore the ended jobs of this type. Can be repeated."),
+        typer.Option(
+            metavar="WIRE_NAME",
+            help="Ignore the ended jobs and the controlled keys of this type. Can be repeated.",
+        ),
     ] = None,
     save: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write the shapes of the payloads, without values.")
@@ -52,6 +55,7 @@ async def check(
 ) -> None:
     """Check that new code can decode waiting jobs, their steps, schedules, and a sample of the log.
 
+    It also compares the keys that are in use with those that the new templates give.
     Prints no payload, and runs handlers only with --replay. Exits with 1 if there is a finding, or if jobs
     wait in a queue that no application is known to serve.
     """

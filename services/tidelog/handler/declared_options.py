@@ -90,8 +90,12 @@ class DeclaredOptions:
 
     def of_arguments(self, given: Mapping[str, object]) -> dict[str, Json]:
         """The options for decoded arguments. Raises `InvalidArguments`."""
+        return self._options(self.texts_of(given))
+
+    def texts_of(self, given: Mapping[str, object]) -> TextOf:
+        """The texts of the values in decoded arguments."""
         arguments = {**self._defaults, **given}
-        return self._options(lambda name: text_at(arguments, name.split("."), name))
+        return lambda name: text_at(arguments, name.split("."), name)
 
     def _options(self, payload: bytes | TextOf) -> dict[str, Json]:
         if not self._templates:

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
 
 from tidelog.admin.check.decoding import Misfit
+from tidelog.admin.check.keys import KeyCheck, check_templates, keys_of
 from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally, DeployCheck
 from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.admin.check.shapes import JobShape, Shapes, example_of
@@ -22,7 +23,7 @@ from tidelog.values.cipher import place_of_step
 from tidelog.values.codec import ValueCodec
 from tidelog.values.envelope import DataKeyErased, DataKeyMissing, Envelope, Place, Undecryptable
 from tidelog.values.errors import ValueUnreadable
-from tidelog_events.identity import JobId, QueueName
+from tidelog_events.identity import JobId, QueueName, actor_of
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import JsonBytes, from_python
 from tidelog_events.states import JobState
@@ -34,12 +35,15 @@ from tidelog_projections.read import jobs, queries
 from tidelog_projections.read.payloads_in_use import (
     JobPast,
     LiveJob,
+    controlled_keys,
     dead_letters,
     job_past,
     last_enqueues,
     live_jobs,
     schedule_payloads,
+    stopping_jobs,
 )
+from tidelog_projections.tables.job_types import job_types
 
 DAYS: Final = 35
 
@@ -82,14 +86,14 @@ async def check_deploy(
     Args:
         app: the new code.
         against: the jobs.
-        ignored: job types whose past jobs in the log do not count.
+        ignored: job types whose past jobs in the log, and whose keys with controls, do not count.
         other_queues: the queues of other applications. `*` stands for any string.
 
     Raises:
         LogError, ProjectionError, KeyStoreUnavailable: a service does not respond.
     """
     if isinstance(against, Shapes):
-        return _check_shapes(CheckTally(app, ignored, other_queues=other_queues, is_shape=True), against)
+        return _check_shapes(app, CheckTally(app, ignored, other_queues=other_queues, is_shape=True), against)
     report = CheckTally(
         app,
         ignored,
@@ -110,16 +114,17 @@ async def check_deploy(
         report.notes.append(
             f"What could not be read in {against.seconds:g} s. `tidelog check` has no such limit."
         )
+    templates = reader.keys.finish()
     result = report.result(is_complete=is_complete)
     if against.save is not None:
         shapes = [shape for _, known in sorted(report.shapes.items()) for _, shape in sorted(known.items())]
-        against.save(
-            Shapes(1, format_instant(wall_clock()), is_complete, result.not_checked, shapes, result.unowned)
-        )
+        lost = {queue: sorted(names) for queue, names in report.unowned_types.items()}
+        now = format_instant(wall_clock())
+        against.save(Shapes(1, now, is_complete, result.not_checked, shapes, result.unowned, lost, templates))
     return result
 
 
-def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
+def _check_shapes(app: Application, report: CheckTally, shapes: Shapes) -> DeployCheck:
     report.notes += [
         f"Jobs after {shapes.saved_at}, when the file was saved.",
         "Values: members of enums, formats such as UUIDs and dates, bounds, validators, and encryption keys.",
@@ -127,7 +132,8 @@ def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
     ]
     report.check_declarations()
     for queue, count in shapes.unowned.items():
-        report.add_unowned(queue, count)
+        report.add_unowned(queue, count, shapes.unowned_types.get(queue, ()))
+    check_templates(app, report, shapes.templates)
     for job in shapes.jobs:
         steps = [
             StepValue(name=s.name, kind=s.kind, value=from_python(example_of(s.value))) for s in job.steps
@@ -146,23 +152,51 @@ class _Reader:
         self._queues = {*app.registry.queues, *installation.queues}
         self._wire_names = {definition.wire_name for definition in app.registry}
         self._strict = {definition.wire_name for definition in app.registry if definition.version}
+        self._of_others: set[tuple[str, str]] = set()
+        """The queues and the wire names that the log has from applications with other names."""
+        self.keys = KeyCheck(app, report, (), ())
 
     async def read_tables(self) -> None:
         """Check the schedules, and the jobs that have not ended. One that runs may get another attempt."""
         read, after = self._installation.projection.read, ""
+        await self._read_declarations()
         while schedules := await read(schedule_payloads, after):
-            for after, queue, wire_name, payload in schedules:
-                await self._check(JobShape("schedule", queue, wire_name, None, schedule_id=after), payload)
+            for schedule in schedules:
+                after = schedule.schedule_id
+                shape = JobShape("schedule", schedule.queue, schedule.wire_name, None, schedule_id=after)
+                keys = None if after in self._app.schedules else keys_of(schedule)  # a worker replaces those
+                await self._check(shape, schedule.payload, keys=keys)
         job = None
         while page := await read(live_jobs, job):
             begun = await self._begun(page)
             for job in page:
                 shape = JobShape("waiting", job.queue, job.wire_name, None, has_begun=job.job_id in begun)
-                await self._check(shape, job.payload, job.steps, job.job_id)
+                await self._check(shape, job.payload, job.steps, job.job_id, keys_of(job))
+        await self._check_stopped_keys()
         if self._installation.replay:
             for queue, wire_name, count in await read(dead_letters, list(self._strict)):
                 shape = JobShape("waiting", queue, wire_name, None, count=count)
                 self._report.skip("Dead letters, which a requeue would give to this code", wire_name, shape)
+
+    async def _read_declarations(self) -> None:
+        read = self._installation.projection.read
+        declared = await read(job_types)
+        self.keys = KeyCheck(self._app, self._report, declared, await read(controlled_keys))
+        owner = actor_of(self._app.name)
+        own = {(each.declaration.queue, each.wire_name) for each in declared if each.application == owner}
+        self._of_others = {(each.declaration.queue, each.wire_name) for each in declared} - own
+
+    async def _check_stopped_keys(self) -> None:
+        """A dead letter that stops its order key would no longer hold back the jobs with another key."""
+        job = None
+        while page := await self._installation.projection.read(stopping_jobs, list(self._wire_names), job):
+            for job in page:
+                shape = JobShape("waiting", job.queue, job.wire_name, None)
+                with suppress(ValueUnreadable):
+                    payload = await self._decrypt(
+                        shape, job.payload, Place("payload", job.queue, job.wire_name)
+                    )
+                    self.keys.add(shape, {"order_key": job.order_key or ""}, payload)
 
     async def _begun(self, page: Sequence[LiveJob]) -> set[JobId]:
         """The jobs that have recorded a step, or are in a wait, which has no record before its end."""
@@ -189,7 +223,7 @@ class _Reader:
                     state = states.get(event.job_id)
                     if state is None or (state.is_terminal and state is not JobState.QUARANTINED):
                         job = JobShape("log", event.queue, event.wire_name, None, at=format_instant(event.at))
-                        await self._check(job, event.payload)
+                        await self._check(job, event.payload, keys=keys_of(event))
         if unseen := sorted(self._wire_names - {wire_name for _, wire_name in sampler.newest}):
             period = plural(days, "day")
             self._report.notes.append(f"Job types without a job in the log of {period}: {first_few(unseen)}.")
@@ -201,13 +235,18 @@ class _Reader:
         return queue in self._queues or wire_name in self._wire_names
 
     async def _check(
-        self, job: JobShape, payload: JsonBytes, steps: Sequence[StepValue] = (), job_id: JobId | None = None
+        self,
+        job: JobShape,
+        payload: JsonBytes,
+        steps: Sequence[StepValue] = (),
+        job_id: JobId | None = None,
+        keys: dict[str, str] | None = None,
     ) -> None:
         report = self._report
         if not self._is_own(job.queue, job.wire_name):
             report.skip("Jobs and schedules in queues that the application does not declare", job.queue, job)
-            if job.source == "waiting":
-                report.add_unowned(job.queue, job.count)
+            if (job.queue, job.wire_name) not in self._of_others:
+                report.add_unowned(job.queue, job.count, [job.wire_name])
             return
         if job.queue not in self._queues:
             report.skip("Whether a worker serves these queues, which have jobs of its types", job.queue, job)
@@ -231,6 +270,8 @@ class _Reader:
         except ValueUnreadable:
             report.skip("Jobs whose large values cannot be read", job.wire_name, job)
         else:
+            if keys is not None:
+                self.keys.add(job, keys, payload)
             undos, values = Undos.of(steps), {step.name: step.value for step in steps}
             for name in undos.pending:
                 undo = decode(RecordedUndo, values[ON_CANCEL + name])

@@ -44,10 +44,21 @@ class JobShape(msgspec.Struct, omit_defaults=True):
     """Whether they have recorded a step or begun a wait, so that only a durable handler can continue them."""
 
 
+class UsedTemplate(msgspec.Struct):
+    """A template, the `jobs` whose keys from it still matter, and how many of its keys have controls."""
+
+    wire_name: str
+    option: str
+    template: str
+    jobs: list[JobShape]
+    controls: int
+
+
 class Shapes(msgspec.Struct):
     """The file of `tidelog check --save`. `not_checked` says what it lacks.
 
-    `unowned` counts the waiting jobs by queue whose owner was not known.
+    `unowned` counts the waiting jobs and the schedules by queue whose owner was not known, and
+    `unowned_types` has their wire names.
     """
 
     tidelog_shapes: Literal[1]
@@ -56,6 +67,8 @@ class Shapes(msgspec.Struct):
     not_checked: list[str]
     jobs: list[JobShape]
     unowned: dict[str, int] = {}
+    unowned_types: dict[str, list[str]] = {}
+    templates: list[UsedTemplate] = []
 
 
 def shape_of(value: Any, names: Container[str], depth: int = 0) -> Any:
