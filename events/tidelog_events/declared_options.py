@@ -75,12 +75,12 @@ class _Template:
     def render(self, text_of: TextOf) -> str | None:
         """The text for a job, if it has one. Raises `UnfitArgument`."""
         try:
-            return self._text([text_of(name) for name in self.names])
+            return self._text(list(map(text_of, self.names)))
         except UnfitArgument as error:
             raise UnfitArgument(error.argument, error.problem, self._option) from None
 
     def _text(self, texts: list[str | None]) -> str | None:
-        if texts and texts.count(None) == len(texts):
+        if None in texts and texts.count(None) == len(texts):
             return None
         return self._template.key(texts, self._bounds)
 

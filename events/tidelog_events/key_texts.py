@@ -120,6 +120,8 @@ class KeyTemplate:
         values = [text or "" for text in texts]
         if self._separators.isdisjoint("".join(values)):
             return True  # the literals need every separator of the text, so they cannot stand elsewhere
+        if len(values) == 2:
+            return self._is_least_pair(values[0], values[1])
         ends = []
         position = 0
         for literal, value in zip(self._literals, values, strict=False):
@@ -127,6 +129,33 @@ class KeyTemplate:
             ends.append(position)
         split = self._least_split(plain)
         return split is not None and split.ends == tuple(ends)
+
+    def _is_least_pair(self, first: str, second: str) -> bool:
+        """The rule of `_Split` for two values. Nearly all templates have no more, and this is far faster."""
+        separator = self._literals[1]
+        joined = f"{first}{separator}{second}"
+        if len(first) == len(second) == _UUID_CHARS and self._uuids_in_pair(first, second) == 2:
+            return True
+        most, least_end = -1, None
+        for start in _ends_of(separator, joined):
+            end = start - len(separator)
+            if (uuids := self._uuids_in_pair(joined[:end], joined[start:])) > most:
+                most, least_end = uuids, end
+        return least_end == len(first)
+
+    def _uuids_in_pair(self, first: str, second: str) -> int:
+        """How many of two values are whole UUIDs, or -1 if one of them lacks its declared type."""
+        uuids = 0
+        for text, patterns in ((second, self._patterns[1]), (first, self._patterns[0])):
+            if patterns is not None:
+                for pattern in patterns:
+                    if pattern.fullmatch(text):
+                        break
+                else:
+                    return -1
+            if len(text) == _UUID_CHARS and _UUID.match(text):
+                uuids += 1
+        return uuids
 
     def _least_split(self, plain: str) -> _Split | None:
         """Read the values from the last to the first, so that the time grows only with the length."""

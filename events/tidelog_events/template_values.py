@@ -6,7 +6,7 @@ A value has one text, however its producer has spelt it. pydantic's core convert
 from collections.abc import Callable
 from datetime import UTC, datetime
 from enum import StrEnum
-from functools import lru_cache
+from functools import cached_property
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -149,9 +149,19 @@ class ValueReader:
             return str(found)
         return text_of(self._converted(found), self._value.name)
 
+    @cached_property
+    def _convert(self) -> Callable[[bytes], object]:
+        from pydantic_core import SchemaValidator
+
+        schemas: list[Any] = [
+            {"type": form.kind.value, **{rule.value: True for rule in form.rules}}
+            for form in self._value.forms
+        ]
+        return SchemaValidator({"type": "union", "choices": schemas}).validate_json
+
     def _converted(self, found: Json) -> object:
         try:
-            return _converter(self._value.forms)(dumps(found))
+            return self._convert(dumps(found))
         except ValueError:
             kinds = " or ".join(dict.fromkeys(form.kind for form in self._value.forms))
             raise UnfitArgument(self._value.name, f"is not a valid {kinds}") from None
@@ -173,13 +183,3 @@ def _member(fields: dict[str, Json], step: ValueStep) -> Json:
     if type(unset) is dict and step.unset_key is not None:
         return unset.get(step.unset_key, _ABSENT)
     return _ABSENT  # type: ignore[no-any-return]
-
-
-@lru_cache(maxsize=1_024)
-def _converter(forms: tuple[ValueForm, ...]) -> Callable[[bytes], object]:
-    from pydantic_core import SchemaValidator
-
-    schemas: list[Any] = [
-        {"type": form.kind.value, **{rule.value: True for rule in form.rules}} for form in forms
-    ]
-    return SchemaValidator({"type": "union", "choices": schemas}).validate_json

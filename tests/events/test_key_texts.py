@@ -40,6 +40,7 @@ def option_of(template, forms, texts, option="key"):
         ("charge-{a}-{b}", (STR, INT), ("acme-eu-2", "17")),
         ("{a}-{b}", (INT, STR), ("-17", "a-5")),
         ("{a}-{b}-{c}", (UUID, STR, DATE), (A, "monthly-sales", "2026-01-31")),
+        ("{a}-{b}-{c}", (STR, STR, STR), ("acme-eu", A, "monthly-sales")),
         ("{a}-{b}", (REGION, INT), ("a-1", "1")),
     ],
 )

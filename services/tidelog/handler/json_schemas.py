@@ -63,7 +63,7 @@ def arguments_schema(signature: HandlerSignature) -> JsonBytes:
     generator = _ForTheLog()
     generator.shows_defaults = not has_secret(signature.schema)
     try:
-        schema = generator.generate(signature.schema, "validation")  # type: ignore[arg-type]
+        schema = generator.generate(signature.schema, "validation")
         del schema["title"]
         for parameter in signature.parameters:
             argument = schema["properties"][parameter.name]
@@ -84,7 +84,7 @@ def result_schema(signature: HandlerSignature, *, by_alias: bool) -> JsonBytes:
     generator = _ForTheLog() if by_alias else _ResultForTheLog()
     generator.shows_defaults = False
     try:
-        wrapper = generator.generate(signature.result_schema, "serialization")  # type: ignore[arg-type]
+        wrapper = generator.generate(signature.result_schema, "serialization")
         definitions = {"$defs": wrapper["$defs"]} if "$defs" in wrapper else {}
         return _bounded(wrapper["properties"]["value"] | definitions)
     except Exception:  # noqa: BLE001  as above

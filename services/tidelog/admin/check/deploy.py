@@ -184,7 +184,7 @@ class _Reader:
         self.keys = KeyCheck(self._app, self._report, declared, await read(controlled_keys))
         owner = actor_of(self._app.name)
         own = {(each.declaration.queue, each.wire_name) for each in declared if each.application == owner}
-        self._of_others = {(each.declaration.queue, each.wire_name) for each in declared} - own
+        self._of_others.update({(each.declaration.queue, each.wire_name) for each in declared} - own)
 
     async def _check_stopped_keys(self) -> None:
         """A dead letter that stops its order key would no longer hold back the jobs with another key."""
