@@ -55,7 +55,7 @@ def keys_of(job: LiveJob | Enqueued | SchedulePayload) -> dict[str, str]:
     return {option: key for option, key in keys.items() if key is not None}
 
 
-class _Place(NamedTuple):
+class _JobOrigin(NamedTuple):
     source: str
     queue: str
     schedule_id: str | None
@@ -65,11 +65,11 @@ class _Place(NamedTuple):
 class _KeysInUse:
     """The jobs whose keys still matter, counted by where they are, and the keys that have controls."""
 
-    jobs: dict[_Place, JobShape] = field(default_factory=dict)
+    jobs: dict[_JobOrigin, JobShape] = field(default_factory=dict)
     controlled: set[str] = field(default_factory=set)
 
     def add(self, job: JobShape) -> None:
-        place = _Place(job.source, job.queue, job.schedule_id)
+        place = _JobOrigin(job.source, job.queue, job.schedule_id)
         known = self.jobs.setdefault(place, replace(job, count=0, is_encrypted=False, has_begun=False))
         known.count += 1
         known.at = job.at and max(job.at, known.at or "")
