@@ -252,16 +252,12 @@ class HandlerSignature:
         """The payload with the member for unset fields. `dumped` and `payload` are checked, and lack it."""
         values = {field: sent[field] for field in sent if self._checks[field] is Check.ROUND_TRIP}
         whole = PlainForm(values, dumped, payload)
+        by_alias = options["by_alias"]
 
         def without(fields: Exclude) -> PlainForm:
             if not fields:
                 return whole
             return PlainForm(values, *self._checked_dump(model(), sent, {**options, "exclude": fields}))
-
-        def dump_all_fields(_: object) -> object:
-            if type(payload) is WithSecrets or options.get("exclude_unset"):
-                return self._by_name(model(), "json", {"by_alias": options["by_alias"], **ALL_FIELDS})
-            return dumped
 
         return write_unset_fields(
             values,
@@ -269,8 +265,9 @@ class HandlerSignature:
             whole=lambda: whole,
             without=without,
             dump=lambda _, fields: self._dump(model(), {**options, "exclude": fields})[0],
-            dump_all_fields=dump_all_fields,
+            dump_all_fields=lambda _: self._by_name(model(), "json", {"by_alias": by_alias, **ALL_FIELDS}),
             check=lambda plain, text: self._check_arrival(sent, plain.dumped, text),
+            by_alias=by_alias,
             marks_root=self.keeps_extra_fields,  # or the last release takes the member for an extra field
         )
 

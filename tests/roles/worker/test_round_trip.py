@@ -619,6 +619,24 @@ def test_any_model_arrives_equal_or_is_refused(value):
         assert plain is None or json.loads(request.complete_payload or request.payload) == {"value": plain}
 
 
+class DoubledUnderAlias(BaseModel):
+    number: Annotated[int, AfterValidator(lambda n: n * 2)] = Field(1, alias="theNumber")
+
+
+class RawList(BaseModel):
+    numbers: Json[list[int]]
+
+
+class ReadUnderOtherName(BaseModel):
+    raw: RawList = Field(RawList(numbers="[1, 2]"), serialization_alias="out", validation_alias="in")
+
+
+@pytest.mark.parametrize("value", [DoubledUnderAlias(), ReadUnderOtherName()], ids=repr)
+def test_an_unset_field_with_an_alias_arrives_as_its_default(value):
+    job = handler(type(value))
+    assert job.signature.decode_arguments(job.job(value).payload) == {"value": value}
+
+
 def test_the_generated_models_have_every_option_of_field():
     options = {"default", "default_factory", *ANY_TYPE, *(name for each in BY_TYPE.values() for name in each)}
     assert set(inspect.signature(Field).parameters) - {"extra"} <= options

@@ -32,6 +32,7 @@ def write_unset_fields(
     dump: Callable[[object, Exclude], object],
     dump_all_fields: Callable[[object], object],
     check: Callable[[PlainForm, JsonBytes], object] | None = None,
+    by_alias: bool = True,
     marks_root: bool = False,
 ) -> JsonBytes:
     """The JSON of a value. If a serializer, a validator or a union needs the unset fields, they count as set.
@@ -44,6 +45,7 @@ def write_unset_fields(
         dump: writes a value without these fields.
         dump_all_fields: writes a value with `ALL_FIELDS`.
         check: raises unless this JSON gives the value.
+        by_alias: whether the dumps use aliases. Otherwise a reader validates defaults that have an alias.
         marks_root: whether the outermost object gets an empty member, which the last release refuses.
     """
     unset, omitted = unset_fields(value, omit)
@@ -63,7 +65,7 @@ def write_unset_fields(
         if marks_root:
             marked = {**marked, UNSET_FIELDS: {}}
         text = type(plain.text)(_json_of(marked))  # its class says whether it has secrets
-        if check is not None and given != plain.dumped:
+        if check is not None and (given != plain.dumped or not by_alias):
             check(plain, text)
         return text
     return plain.text
