@@ -178,7 +178,7 @@ async def test_an_event_of_an_unknown_job_adds_history_but_no_job(
 ) -> None:
     story = Story()
     story.enqueue()
-    [leased] = story.claim()
+    _joined, leased = story.claim()
     leased.sequence = story.events[0].sequence
     await projection.apply(EventBatch(PARTITION, [LoggedEvent(0, leased)], 1))
     assert await projection.job(JOB) is None
@@ -210,7 +210,7 @@ async def test_the_history_has_the_details_of_each_step(projection: Projection) 
     assert (retried.error, retried.failure_detail, retried.worker_id) == ("no paper", "Traceback", "worker-1")
     assert retried.due_time == dead.at == START + 5 * SECOND
     assert (dead.error, dead.terminal_cause) == ("no ink", "no ink")
-    assert (requeued.actor, requeued.sequence) == ("ann", 5)
+    assert (requeued.actor, requeued.sequence) == ("ann", story.events[-1].sequence)
 
 
 async def test_the_newest_64_transitions_are_kept(projection: Projection, tables: Tables) -> None:
@@ -223,7 +223,7 @@ async def test_the_newest_64_transitions_are_kept(projection: Projection, tables
     async def ordinals() -> list[int]:
         return [step.ordinal for step in await projection.history(JOB)]
 
-    await projection.apply(batch_of(story.events[:64]))
+    await projection.apply(batch_of(story.events[:65]))  # one of them is `worker_joined`
     assert await ordinals() == [*range(64)]
     await projection.apply(batch_of(story.events))
     assert await ordinals() == [*range(37, 101)]
