@@ -174,7 +174,19 @@ def test_a_worker_rests_from_one_type_and_tries_a_job_after_each_rest(backlog):
     for backlog.now in range(1, 10):
         backlog.end("broken", playing.failure, granted := backlog.claim("broken", 10))
         tries += [backlog.now] * len(granted)
-    assert tries == [1, 4, 8]  # the first trial is retried at 3
+    assert tries == [1, 3, 7]
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_retry_passes_the_older_claim_of_a_failing_worker_but_a_new_job_does_not(is_new):
+    site = Site()
+    site.enqueue("send")
+    site.break_worker("failing")
+    for worker in "failing", "healthy":
+        assert site.claim(worker, wait_seconds=30) == []
+    played = site.do(playing.enqueue("q/new")) if is_new else site.script.wait(3)
+    [leased] = [each for each in played.transitions if each["type"] == "leased"]
+    assert leased["worker_id"] == ("failing" if is_new else "healthy")
 
 
 def test_a_success_ends_a_rest(backlog):

@@ -114,7 +114,7 @@ class Parking:
             parked = (
                 _least_like(queue, claims, releasers)
                 if releasers
-                else self._in_turn(queue, claims, is_late=is_late)
+                else self._in_turn(queue, self._without_failing(queue, claims, now), is_late=is_late)
             )
             yield parked
             if parked.claim.watch:
@@ -122,6 +122,18 @@ class Parking:
                     extra = _RELEASED_EXTRA * len(releasers) if releasers and not is_late else 0
                     queue.remind_at = later(now, Micros(self.head_start.length + extra))
                 queue.told += 1
+
+    def _without_failing(
+        self, queue: Queue, claims: Collection[ParkedClaim], now: Instant
+    ) -> Collection[ParkedClaim]:
+        """The claims that may be served next. A job that has failed prefers a worker that is not failing.
+
+        Otherwise a broken worker could get the same job again and again, each time after twice the delay.
+        """
+        first = next(iter(claims)).claim.worker_id
+        if (queue.name, first) not in self.failing or not queue.is_next_a_retry(now, first):
+            return claims
+        return [each for each in claims if (queue.name, each.claim.worker_id) not in self.failing] or claims
 
     def _in_turn(self, queue: Queue, claims: Collection[ParkedClaim], *, is_late: bool) -> ParkedClaim:
         """The oldest parked claim, but the oldest long poll overtakes the watches if its worker is idle.

@@ -224,9 +224,6 @@ class Crew:
             member.rest.trials.remove(job.job_id)
             member.rest.length = min(Micros(2 * member.rest.length), _LONGEST_REST)
             member.rest.until = later(now, member.rest.length)
-            if job.retry.next_attempt(job.charged, now, job.deadline) == member.rest.until:
-                # Both delays double by default, so this one job would be each further trial.
-                member.rest.until = later(member.rest.until, _FIRST_REST)
 
     def note_trial(self, worker_id: WorkerId, job_id: JobId, now: Instant) -> None:
         """A worker has got its trial, so it rests again."""
