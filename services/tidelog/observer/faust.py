@@ -124,7 +124,7 @@ def transition_topic(app: faust.App, settings: Settings) -> TopicT:
     """The topic `tidelog.transitions` in a Faust app.
 
     The values are transitions, or None for records that this release cannot read. The keys are ids of jobs or
-    schedules, or queues, as bytes.
+    schedules, queues, or `@roster`, as bytes. The events with the key `@roster` may have no `queue`.
     """
     return app.topic(
         settings.topics.transitions,

@@ -80,10 +80,10 @@ async def test_on_kafka(kafka, postgres_dsn, monkeypatch):
         await client.pause_queue(queue, actor="ann")
         since = wall_clock()
         jobs = [await client.enqueue("send", {"to": "bob"}, queue=queue) for _ in range(3)]
+        assert await session.codes(jobs[0]) == ["queue_paused", "no_worker"]
         for worker_id in "abc":
             await session.claim(queue, worker_id, wait_seconds=60, slots=1)
         assert await session.codes(jobs[0]) == ["queue_paused"]
-        assert await session.codes(jobs[0], later=90) == ["queue_paused", "no_worker"]
         await client.resume_queue(queue)
         for job_id in jobs:
             await session.report(await session.until(job_id, JobState.LEASED), "Success")
