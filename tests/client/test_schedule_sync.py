@@ -17,7 +17,9 @@ HOURLY = Schedule("reports/hourly", "0 * * * *", "report")
 
 
 def sync(log: ProbedLog, *schedules: Schedule, timeout: float = 0.3) -> ScheduleSync:
-    return ScheduleSync(schedules, lambda: Client.open(log, TOPICS), timeout=timeout, first_delay=0.01)
+    putting = ScheduleSync(schedules, lambda: Client.open(log, TOPICS), timeout=timeout, first_delay=0.01)
+    putting.put(putting.declared)
+    return putting
 
 
 async def test_waits_for_the_log_and_an_engine(log: ProbedLog, caplog: pytest.LogCaptureFixture) -> None:
@@ -38,6 +40,14 @@ async def test_stop_ends_the_wait(log: ProbedLog, caplog: pytest.LogCaptureFixtu
     assert "Traceback" not in caplog.text
 
 
+async def test_a_request_during_a_put_causes_another_put(log: ProbedLog) -> None:
+    async with at_work(putting := sync(log, NIGHTLY, timeout=600)):
+        await until(lambda: bool(log.appends))
+        putting.put([NIGHTLY.schedule_id])
+        async with running_engine(log.store):
+            await until(lambda: len(log.appends) == 2)
+
+
 class FromMars(Schedule):
     """A schedule in a time zone that this release knows and the engine does not."""
 
@@ -50,8 +60,9 @@ async def test_rejected_schedule_is_logged_and_the_others_are_put(
     log: ProbedLog, engine: CoreEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     rejected = FromMars("billing/odd", "0 3 * * *", "send-invoice")
-    async with at_work(putting := sync(log, rejected, NIGHTLY)):
-        await until(lambda: putting.is_in_place)
+    caplog.set_level("INFO")
+    async with at_work(sync(log, rejected, NIGHTLY)):
+        await until(lambda: "Declared schedules in place: 2" in caplog.text)
     assert list(engine.schedules) == ["billing/nightly"]
     assert "An engine rejected the schedule billing/odd" in caplog.text
     assert "Mars/Phobos" in caplog.text

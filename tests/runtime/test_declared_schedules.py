@@ -27,12 +27,12 @@ async def site(log_address, postgres_dsn):
         yield running
 
 
-def worker(site, schedule_ids):
+def worker(site, schedule_ids, cron="0 0 1 1 *"):
     site.app = App(site.settings, name="shop")
     for queue in "abf":
         site.app.job(f"report-{queue}", queue=queue)(lambda: None)
     for each in schedule_ids:
-        site.app.schedule(each, "0 0 1 1 *", f"report-{each[0]}")
+        site.app.schedule(each, cron, f"report-{each[0]}")
     return site.worker()
 
 
@@ -55,6 +55,21 @@ async def test_a_rolling_deploy_and_its_rollback(site):
             await until_schedules(site, OLD | new)
             await later.aclose()
             await until_schedules(site, OLD)
+
+
+async def test_a_deploy_changes_a_definition_once_and_so_does_its_rollback(site):
+    async def until_cron(cron):
+        async def has_it():
+            return [each.cron for each in await site.client.schedules()] == [cron]
+
+        await until(has_it, BOUND)
+
+    async with worker(site, {"a/nightly"}):
+        await until_cron("0 0 1 1 *")
+        async with worker(site, {"a/nightly"}, "0 0 2 2 *"):
+            await until_cron("0 0 2 2 *")
+        await until_cron("0 0 1 1 *")
+    assert len(await site.sql("SELECT 1 FROM tidelog.audit WHERE action = 'put_schedule'")) == 3
 
 
 async def test_the_schedule_of_a_canary_ends_although_the_others_had_none_in_its_partition(site):

@@ -1,11 +1,13 @@
 """Creates and updates the schedules that a worker's application declares.
 
 An equal definition changes nothing, so any number of workers can put it. The worker announces their ids, so
-that engines remove the schedules that no worker declares.
+that engines remove the schedules that no worker declares. It puts a schedule only after that, since an engine
+would otherwise ask an older worker to undo the new definition.
 """
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import Final
@@ -32,9 +34,6 @@ class ScheduleSync:
         name: the name of the application.
         timeout: seconds to wait for each reply.
         first_delay: seconds before the first retry. Delays double up to a minute.
-
-    Attributes:
-        is_in_place: whether all of them have been put.
     """
 
     def __init__(
@@ -48,8 +47,8 @@ class ScheduleSync:
     ) -> None:
         self.declared = {schedule.schedule_id: schedule for schedule in schedules}
         self.actor = actor_of(name)
-        self.is_in_place = False
-        self._missing = dict(self.declared)
+        self._asked = deque[ScheduleId]()
+        self._never_put = set(self.declared)
         self._open_client = open_client
         self._timeout = timeout
         self._backoff = Backoff(first_delay, _LAST_DELAY)
@@ -61,19 +60,17 @@ class ScheduleSync:
         self._calls = CallQueue(asyncio.get_running_loop())
         await unless_stopped(stop, self._keep_putting(stop))
 
-    def put_again(self, schedule_ids: Iterable[ScheduleId]) -> None:
-        """Put schedules again, as an engine has asked. Any thread may call this."""
-
-        def add() -> None:
-            self._missing |= {each: self.declared[each] for each in schedule_ids}
-            self._wake.set()
-
+    def put(self, schedule_ids: Iterable[ScheduleId]) -> None:
+        """Put these schedules soon, even if an earlier put is still unanswered. Any thread may call this."""
+        self._asked.extend(schedule_ids)
         if self._calls is not None:
-            self._calls.call_soon(add)
+            self._calls.call_soon(self._wake.set)
 
     async def _keep_putting(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
-            self._wake.clear()
+            while not self._asked:
+                await self._wake.wait()
+                self._wake.clear()
             try:
                 async with self._open_client() as client:
                     await self._put(client)
@@ -81,20 +78,16 @@ class ScheduleSync:
                 message = "Could not create or update all declared schedules. Retrying in %g s: %s"
                 _logger.log(self._backoff.log_level, message, self._backoff.seconds, error)
                 await self._backoff.pause(stop)
-            else:
-                await self._wake.wait()
 
     async def _put(self, client: Client) -> None:
-        """Put the missing schedules. Raises the first error, after trying all of them."""
+        """Put the schedules that were asked for. Raises the first error, after trying all of them."""
+        asked = dict.fromkeys(self._asked.popleft() for _ in range(len(self._asked)))
         results = await asyncio.gather(
-            *(self._put_one(client, schedule) for schedule in self._missing.values()), return_exceptions=True
+            *(self._put_one(client, self.declared[each]) for each in asked), return_exceptions=True
         )
         failures = [result for result in results if isinstance(result, BaseException)]
         if failures:
             raise failures[0]
-        if not self.is_in_place:
-            self.is_in_place = True
-            _logger.info("Declared schedules in place: %d", len(self.declared))
 
     async def _put_one(self, client: Client, schedule: Schedule) -> None:
         try:
@@ -102,4 +95,9 @@ class ScheduleSync:
         except CommandRefused as error:
             # It was valid here, so the engine has another release or other time zone data.
             _logger.error("An engine rejected the schedule %s: %s", schedule.schedule_id, error)  # noqa: TRY400
-        self._missing.pop(schedule.schedule_id, None)
+        except TidelogError:
+            self._asked.append(schedule.schedule_id)
+            raise
+        if self._never_put == {schedule.schedule_id}:
+            _logger.info("Declared schedules in place: %d", len(self.declared))
+        self._never_put.discard(schedule.schedule_id)

@@ -141,14 +141,13 @@ def _ask_for_puts(decision: Decision, workers: Iterable[WorkerId | None]) -> Non
 def put_and_review(decision: Decision, command: PutSchedule) -> None:
     """Put a schedule, which its worker may have declared already, or a newer one declares differently."""
     state, schedule_id = decision.state, command.schedule_id
-    confirmed = state.schedule_index.confirmed
-    was_confirmed = schedule_id in confirmed
+    sequence = state.sequence
     put_schedule(decision, command)
     if (schedule := state.schedules.get(schedule_id)) is None:
         return
     if schedule.declared_by is None:
         _review_schedule(decision, schedule)
-    elif was_confirmed and schedule_id not in confirmed:  # only once, or a refused put would repeat itself
+    elif state.sequence != sequence:  # the definition has changed, perhaps by a late put of an older worker
         _ask_for_puts(decision, schedule.declared_by[-1:])
 
 

@@ -1,7 +1,8 @@
 """Announces a worker to every partition (docs/how-to/workers.md#the-roster).
 
 The worker asks a partition for no job until its engine has confirmed the announcement, so no job starts
-without its limits. Afterwards its claims show that it is alive, and it rarely has to repeat the announcement.
+without its limits. Its schedules wait too, so that the engine knows it as their newest worker. Afterwards its
+claims show that it is alive, and it rarely has to repeat the announcement.
 
 ```text
                    needs the declaration: send that
@@ -39,6 +40,7 @@ from tidelog_events.identity import (
     application_in,
     partition_of,
     queue_in,
+    queue_of,
 )
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import AnnouncementReply, DeclarationReply, InvalidReply, LimitsReply, Reply
@@ -59,6 +61,7 @@ class _Addressee:
     Attributes:
         command: the announcement without an id and a declaration.
         key: a queue of the partition, which need not exist.
+        schedules: those that the worker puts once the announcement is first confirmed.
         due_at: when to send the next announcement.
         answers_from: the replies to commands with a lower number are out of date.
         old_engine: set while its engine knows no `announce`.
@@ -66,6 +69,7 @@ class _Addressee:
 
     command: Announce
     key: QueueName
+    schedules: tuple[ScheduleId, ...] = ()
     is_confirmed: bool = False
     due_at: float = -inf
     answers_from: int = 0
@@ -77,7 +81,7 @@ class Announcer:
     """The announcements of one worker.
 
     Args:
-        put_schedules: is called with the declared schedules that the worker must put again.
+        put_schedules: is called with the declared schedules that the worker must put.
     """
 
     def __init__(
@@ -101,6 +105,8 @@ class Announcer:
             command = announcement.command(worker_id, Partition(number), own)
             command.reply_to, command.slots = ClientId(worker_id), slots
             self._addressees.append(_Addressee(command, own[0] if own else queue_in(number, partitions)))
+        for schedule_id in announcement.declaration.schedules:
+            self._addressees[partition_of(queue_of(schedule_id), partitions)].schedules += (schedule_id,)
         self._served = [each for each in self._addressees if each.command.queues]
         self._outgoing: list[Outgoing] = []
         self._number = 0
@@ -194,6 +200,9 @@ class Announcer:
                 self._send_instead(addressee, self._announcement.with_content(addressee.command))
         else:
             addressee.is_confirmed = True
+            if addressee.schedules:
+                self._put_schedules(addressee.schedules)
+                addressee.schedules = ()
             if isinstance(reply, AnnouncementReply) and reply.interval_seconds is not None:
                 addressee.interval = reply.interval_seconds / SECOND
                 rounds = _ROUNDS_OF_CLAIMS if addressee.command.queues else 1
