@@ -285,6 +285,7 @@ _TAG: Final = Field(
         ]
     },
 )
+BOOLEAN: Final = Field(_read_boolean, {"type": "boolean"})
 JSON: Final = Field(_read_json, {})
 QUEUE: Final = matching(QUEUE_PATTERN, f"1 to {bounds.MAX_QUEUE_CHARS} characters of A-Z a-z 0-9 . _ -")
 JOB_ID: Final = matching(KNOWN_JOB_ID_PATTERN, "a job id: <queue>/<key>")
@@ -333,7 +334,7 @@ def _field_of(hint: Any) -> Field:
         if issubclass(hint, Enum):
             return choice(hint)
         if issubclass(hint, bool):
-            return Field(_read_boolean, {"type": "boolean"})
+            return BOOLEAN
         if issubclass(hint, Struct):
             return shared(object_of(hint)) if hint.__struct_config__.frozen else object_of(hint)
     (only,) = (part for part in get_args(hint) if part not in (NoneType, UnsetType))

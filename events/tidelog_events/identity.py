@@ -26,6 +26,8 @@ Sequence = NewType("Sequence", int)
 DEFAULT_QUEUE = QueueName("default")
 ALL_QUEUES = QueueName("*")
 """In the pause of a concurrency key, it stands for all queues. No queue can have this name."""
+CLIENT_PREFIX: Final = "client-"
+"""The id of a Python client has this start, and then a generated key."""
 NO_SEQUENCE = Sequence(-1)
 """There is no such event, or its sequence is not known."""
 

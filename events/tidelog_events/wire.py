@@ -66,6 +66,12 @@ def read_tag(tag: Any) -> Tag:
     return key, value
 
 
+def merged_tags(own: Sequence[Tag], added: Sequence[Tag]) -> list[Tag]:
+    """The tags of a job, and then the added ones, except for pairs whose keys it has."""
+    keys = {tag[0] for tag in own if isinstance(tag, tuple)}
+    return [*own, *(tag for tag in added if isinstance(tag, str) or tag[0] not in keys)]
+
+
 def _lazy_annotations(namespace: dict[str, Any]) -> dict[str, Any]:
     """The body of a class may hold a function in place of its annotations."""
     if annotate := annotationlib.get_annotate_from_class_namespace(namespace):

@@ -108,7 +108,8 @@ def _enqueue() -> str:
     return (
         "## `tidelog.enqueue`\n\nThis function [enqueues in your transaction](../how-to/transactions.md). "
         "Its parameters have the forms and meanings of the [command's fields](messages.md#enqueue). "
-        f"An absent `key` or `command_id` is generated.\n\n```text\n{signature}\n```\n"
+        "An absent `command_id` is generated, and so is a `key` that the job type does not declare."
+        f"\n\n```text\n{signature}\n```\n"
     )
 
 

@@ -22,6 +22,7 @@ from tidelog.encryption import Encryption
 from tidelog.handler.context import catalog_of_running_job
 from tidelog.values.codec import payload_reference
 from tidelog.values.reference import Reference
+from tidelog_events.identity import is_generated
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire
 from tidelog_postgres.address import PostgresAddress, is_postgres
@@ -42,6 +43,7 @@ _TYPES: Final = {
     "deadline": "timestamptz",
     "expires_in": "double precision",
     "parents": "text[]",
+    "without": "text[]",
     "tags": "json",
     "delays": "double precision[]",
 }
@@ -150,7 +152,7 @@ def enqueue(
         request_of(job, payload)  # explains what else was passed
     catalog = _catalog_of(job) if app is None else app.registry.catalog
     if isinstance(job, NewJob):
-        new = declared_job(new_job(job, payload, options), catalog)
+        new = declared_job(new_job(job, payload, options), catalog).with_final_id()
     else:
         new = new_job(with_store(catalog.request(job, payload), catalog.store_settings), None, options)
     new = new.tagged(tags_from(catalog.enqueue_hooks))
@@ -203,8 +205,58 @@ def _write(
             _execute(connection, INSERT, arguments)
         else:
             new = stored_for_outbox(settings, new)
+    if _is_left_to_sql(new):
+        return _enqueue_bare(connection, new, prefix)
     execution = _execute(connection, *_statement(new, prefix))
     return _finish(execution, new.job_id) if _is_async(connection) else new.job_id
+
+
+def _is_left_to_sql(job: NewJob) -> bool:
+    """Whether the application lacks the job's type, and the database and the engine can read its payload."""
+    return job.bare is not None and not job.is_encrypted and Reference.parse(job.command().payload) is None
+
+
+def _enqueue_bare(connection: Any, job: NewJob, prefix: str | None) -> str | Awaitable[str]:
+    """Let the declaration that workers have announced choose the job's id."""
+    call = _for_driver(connection, *_statement(job, prefix))
+
+    async def fetch() -> str:
+        if (flushing := _autoflush(connection)) is not None:
+            await flushing
+        with unrecorded():
+            if hasattr(connection, "fetchval"):  # asyncpg
+                return _known_id(job, await connection.fetchval(*call))
+            result = await connection.execute(*call)
+            return _known_id(
+                job,
+                _only_value(await result.fetchone()) if hasattr(connection, "cursor") else result.scalar(),
+            )
+
+    if _is_async(connection):
+        return fetch()
+    _autoflush(connection)
+    with unrecorded():
+        if not hasattr(connection, "cursor"):  # SQLAlchemy
+            return _known_id(job, connection.execute(*call).scalar())
+        with connection.cursor() as cursor:
+            cursor.execute(*call)
+            return _known_id(job, _only_value(cursor.fetchone()))
+
+
+def _only_value(row: Any) -> Any:
+    """A connection of psycopg may make its rows as dicts."""
+    [value] = row.values() if isinstance(row, Mapping) else row
+    return value
+
+
+def _known_id(job: NewJob, job_id: str | None) -> str:
+    if job_id is None:
+        raise InvalidCommand(
+            "key",
+            f"the job type {job.wire_name!r} declares a key that the database cannot derive from these "
+            "arguments. Roll back, and add the type to App(job_types=[...])",
+        )
+    return job_id
 
 
 async def _enqueue_large(connection: AsyncConnection, job: NewJob, settings: Settings) -> str:
@@ -335,6 +387,12 @@ def _statement(job: NewJob, prefix: str | None) -> tuple[str, dict[str, str]]:
     del fields["type"], fields["job_id"]
     fields |= {"key": job.job_id.removeprefix(f"{job.queue}/"), "payload": command.payload.decode()}
     fields |= fields.pop("retry", {})
+    has_own_id = not is_generated(job.command_id)  # engines then cannot tell that the job is complete
+    if job.bare is not None and _is_left_to_sql(job):
+        fields |= dict.fromkeys(job.bare.provisional if has_own_id else ("command_id", *job.bare.provisional))
+        fields["without"] = [name for name in job.bare.without if fields.get(name) is None] or None
+    elif has_own_id and job.overrides_type:
+        fields["complete"] = True
     types: dict[str, str] = {}
     arguments: dict[str, str] = {}
     for name, value in fields.items():

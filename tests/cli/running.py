@@ -41,7 +41,7 @@ not_an_app = 1
 
 
 @app.job("greet", queue="greetings", timeout=10)
-async def greet(ctx: JobContext, name: str) -> str:
+async def greet(ctx: JobContext, name: str = "stranger") -> str:
     if name == "\\x1b[31mred":
         raise ValueError(f"no [bold]{name}[/bold]\\nsecond line")
     ctx.add_tag("greeted", name)

@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, until
 
+from tidelog import App
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.building.workflow import Workflow
 from tidelog.client.client import Client
@@ -65,6 +66,9 @@ class Table:
 
     async def read(self, query: object, *args: object, **kwargs: object) -> Any:
         raise NotImplementedError
+
+    async def job_types(self, _: str) -> list[object]:
+        return []
 
     async def positions(self) -> dict[Partition, ProjectionPosition]:
         return {}
@@ -193,7 +197,7 @@ async def test_wait_returns_the_ended_job(reader: Client, table: Table) -> None:
 async def test_first_read_opens_postgres_and_close_closes_it(log: ProbedLog, table: Table) -> None:
     table.caught_up.set()
     async with Client.open(log, TOPICS, projection=table.open) as client:
-        await client.enqueue("x")
+        await client.enqueue(App().job("x")(lambda: None).job())
         assert table.opened == 0
         await asyncio.gather(*(client.get("b/c") for _ in range(5)))
     assert (table.opened, table.closed) == (1, 1)

@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +14,8 @@ from tests.providers.postgres import create_database, drop_database
 PARTITIONS = 4
 QUEUES = ("audio", "billing", "images", "mail", "orders", "reports", "search", "video")
 """The queues of the worker. They are so many that any two partitioners place at least one differently."""
+
+_UP = ("shop:app", "--queues", ",".join(QUEUES))
 
 SHOP = """\
 from tidelog import App, JobContext, Retry
@@ -73,11 +75,13 @@ class Site:
 
 
 @contextmanager
-def running_site(brokers: str, postgres_server: str, folder: Path) -> Iterator[Site]:
+def running_site(
+    brokers: str, postgres_server: str, folder: Path, source: str = SHOP, up: Sequence[str] = _UP
+) -> Iterator[Site]:
     """Run all roles in one process. At the end of the block it must stop without an error."""
     dsn = asyncio.run(create_database(postgres_server))
     prefix = f"site-{uuid4().hex}"
-    (folder / "shop.py").write_text(SHOP, encoding="utf-8")
+    (folder / "shop.py").write_text(source, encoding="utf-8")
     variables = {
         "TIDELOG_LOG": f"kafka://{brokers}",
         "TIDELOG_POSTGRES": dsn,
@@ -86,7 +90,7 @@ def running_site(brokers: str, postgres_server: str, folder: Path) -> Iterator[S
     }
     installation = Installation(folder, variables)
     try:
-        with installation.start("up", "shop:app", "--queues", ",".join(QUEUES)) as process:
+        with installation.start("up", *up) as process:
             process.expect("Tidelog is up")
             yield Site(brokers, prefix, dsn, installation)
             process.signal(signal.SIGTERM)

@@ -351,6 +351,7 @@ def test_a_producer_needs_only_the_document_and_all_records_match_it(
                 command = example(document, message["payload"])
                 key = example(document, message["bindings"]["kafka"]["key"])
                 job_ids[command["wire_name"]] = command["job_id"] = f"{key}/1"
+                command |= {"complete": True} if encrypts else {}  # this producer has no keys
                 producer.produce(channels["commands"]["address"], json.dumps(command), key)
         refused = {"type": "enqueue", "wire_name": "other", "parents": ["default/none"]}
         producer.produce(channels["commands"]["address"], json.dumps(refused), "default")

@@ -14,7 +14,7 @@ from tests.providers.waiting import wait_until
 from tidelog.monitor.security.access import AccessFile, Scope
 from tidelog_projections.projection import Projection
 
-LATER = {"wire_name": "greet", "due_time": "2100-01-01T00:00:00Z"}
+LATER = {"wire_name": "later", "due_time": "2100-01-01T00:00:00Z"}
 
 
 WITH_QUEUE_IN_BODY = {("post", "/api/v1/jobs")}

@@ -16,6 +16,7 @@ import sqlalchemy
 from django.apps import apps
 from django.conf import settings as django_settings
 from django.db.utils import ConnectionHandler
+from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -124,7 +125,7 @@ DRIVERS: Final[list[Callable[..., Awaitable[None] | None]]] = [
 async def test_a_job_exists_if_its_transaction_is_committed(
     use: Callable[..., Awaitable[None] | None], postgres_dsn: str
 ) -> None:
-    """The command in the log is the one that a client sends."""
+    """The command in the log is the one that a client sends. SQL draws its id, so engines complete it."""
     jobs = [
         NewJob("send-invoice", {"order": "ü\x00'", "total": 0.5}, queue="billing"),
         NewJob(
@@ -178,8 +179,10 @@ async def test_a_job_exists_if_its_transaction_is_committed(
                 await asyncio.to_thread(use, postgres_dsn, enqueue_both, commit=commit)
         assert ids == [job.job_id for job in jobs] * 2
         found = [record for number in range(3) for record in await read_to_end(log, topics.commands, number)]
-    assert {record.key: decode(Enqueue, record.value or b"") for record in found} == {
-        job.queue.encode(): job.command() for job in jobs
+    commands = {record.key: decode(Enqueue, record.value or b"") for record in found}
+    assert commands[b"images"].command_id == "again"
+    assert {queue: replace(command, command_id=None) for queue, command in commands.items()} == {
+        job.queue.encode(): replace(job.command(), command_id=None) for job in jobs
     }
 
 

@@ -183,7 +183,8 @@ async def test_every_field_of_a_job_is_a_parameter(outbox_dsn: str) -> None:
     await connection.close()
     fields = {*Enqueue.__struct_fields__, *RetryPolicy.__struct_fields__}
     # Only schedules set `schedule_id`, and nobody gets a reply.
-    assert {*parameters} == fields - {"job_id", "retry", "schedule_id", "reply_to"} | {"key", "prefix"}
+    others = {"job_id", "retry", "schedule_id", "reply_to", "provisional"}
+    assert {*parameters} == fields - others | {"key", "prefix"}
 
 
 async def test_an_upgrade_replaces_the_function(outbox_dsn: str, topics: Topics) -> None:

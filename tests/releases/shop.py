@@ -20,7 +20,7 @@ def note(file: str, line: str) -> None:
 
 
 @app.job("echo", queue="orders")
-async def echo(ctx: JobContext, text: str) -> str:
+async def echo(ctx: JobContext, text: str = "") -> str:
     note("runs.txt", ctx.job_id)
     return text
 

@@ -7,20 +7,27 @@ from msgspec.structs import fields
 
 from tidelog.core.changelog import _AS_BUCKETS, _Position
 from tidelog.core.entry_versions import DROPPABLE, FEATURES, Feature, structs_in
+from tidelog.core.job_types import as_declared
 from tidelog.core.state.partition import PartitionState
-from tidelog_events.wire import Message
+from tidelog_events.commands import Enqueue
+from tidelog_events.parsing import parse_command
+from tidelog_events.wire import Message, to_wire
 
 TABLES = PartitionState(0, partitions=1).tables
 # The last release deletes the entries that are stored as buckets.
 ENTITIES = [_Position, *(table.cls for table in TABLES if table.prefix not in _AS_BUCKETS)]
 # Those of 0.12.0, the last release that ignores unknown fields. Never add to this file.
 OLD_FIELDS = set(Path(__file__).with_name("stored_fields.txt").read_text().split())
+# An engine removes these before any rule sees the command, as `test_a_pending_enqueue…` checks.
+NEVER_STORED = {(Enqueue, name) for name in ("without", "provisional", "complete")}
 
 
 def stored_fields(cls, path):
     """The path of each field, and whether an entry lacks it as long as it has its default."""
     config = cls.__struct_config__
     for field in fields(cls):
+        if (cls, field.name) in NEVER_STORED:
+            continue
         name = f"{path}.{field.encode_name}"
         yield name, field.default is msgspec.UNSET or (config.omit_defaults and not field.required)
         for nested in structs_in(field.type):
@@ -45,6 +52,12 @@ def undecided(entity, features, old_fields):
 def test_each_new_field_is_droppable_or_belongs_to_a_feature():
     found = sorted({each for entity in ENTITIES for each in undecided(entity, FEATURES, OLD_FIELDS)})
     assert not found, "\n".join([*found, 'See "Changing stored state" in CONTRIBUTING.md.'])
+
+
+def test_a_pending_enqueue_has_no_field_that_only_says_how_to_complete_it():
+    plain = {"type": "enqueue", "wire_name": "work", "job_id": "default/a"}
+    given = plain | {"without": ["key"], "provisional": ["key"], "complete": False}
+    assert to_wire(as_declared(PartitionState(0, partitions=1), parse_command(given), given)) == plain
 
 
 def test_no_released_field_is_gone():

@@ -41,7 +41,7 @@ _REPLIES: Final = "Replies to commands that have a `reply_to`, which is the key.
 _REJECTS: Final = "Commands that were refused and have no usable `reply_to`, with their key and their bytes."
 _STRING: Final[Schema] = {"type": "string"}
 _ENVELOPE: Final[Schema] = {
-    "description": "An encrypted value. A producer without the keys may send a plain payload instead.",
+    "description": "An encrypted value. An enqueue must send its payload in this form.",
     "type": "object",
     "properties": {
         "$encrypted": {"const": 1},

@@ -1,6 +1,7 @@
 """The commands that enqueue, list and change jobs."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -14,6 +15,7 @@ from tidelog.cli.console import (
     print_table,
     truncate,
 )
+from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.filters import given_filters, with_filters
 from tidelog.cli.options import (
@@ -35,7 +37,7 @@ from tidelog.cli.options import (
 from tidelog.cli.queues import check_queue
 from tidelog.runtime.connections import open_client
 from tidelog.util.formatting import due_after_call
-from tidelog_events.identity import DEFAULT_QUEUE
+from tidelog_events.identity import DEFAULT_QUEUE, JobId, queue_of
 from tidelog_events.states import DependencyMode
 
 if TYPE_CHECKING:
@@ -45,13 +47,22 @@ if TYPE_CHECKING:
 _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags")
 
 
+class _Removable(StrEnum):
+    KEY = "key"
+    UNIQUE_KEY = "unique_key"
+    CONCURRENCY_KEY = "concurrency_key"
+    ORDER_KEY = "order_key"
+    DEBOUNCE = "debounce"
+    DATA_KEY = "data_key"
+
+
 async def enqueue(
     wire_name: Annotated[
         str, typer.Argument(metavar="WIRE_NAME", help="Job type, as in @app.job(WIRE_NAME).")
     ],
     actor: ActorOption,
     queue: Annotated[
-        str | None, typer.Option(help="Queue for the job. A worker must serve it. Default: default.")
+        str | None, typer.Option(help="Queue for the job. A worker must serve it. Default: the declared one.")
     ] = None,
     payload: PayloadOption = "null",
     delay: DelayOption = None,
@@ -74,12 +85,12 @@ async def enqueue(
         typer.Option(metavar="LABEL|KEY=VALUE", help="Tag. Can be repeated, up to 32 times."),
     ] = None,
     priority: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="NAME|N",
-            help="Priority: lowest, low, normal, high or critical, or 0 to 4. Default: normal.",
+            help="Priority: lowest, low, normal, high or critical, or 0 to 4. Default: as declared.",
         ),
-    ] = "normal",
+    ] = None,
     max_attempts: Annotated[
         int | None,
         typer.Option(
@@ -112,10 +123,17 @@ async def enqueue(
             "--cancel-at-deadline", help="Cancel the job at its deadline even if it has recorded steps."
         ),
     ] = False,
+    without: Annotated[
+        list[_Removable] | None,
+        typer.Option(help="Leave out a key that the job type declares. Can be repeated."),
+    ] = None,
+    app: AppOption = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
     """Enqueue a job and print its id.
+
+    The job gets the queue, the keys and the tags that its workers declare. An encrypted type needs `--app`.
 
     If a job with the same key exists, its id is printed and the result is Duplicate. The exit code is 0, so
     that scripts can safely repeat the command.
@@ -124,12 +142,14 @@ async def enqueue(
 
     check_delay(delay, due)
     retry = parse_retry(max_attempts, delays)
-    queue_name = DEFAULT_QUEUE if queue is None else parse_queue(queue)
-    settings = read_settings()
+    queue_name = None if queue is None else parse_queue(queue)
+    settings, encryption = settings_and_encryption(app)
+    keys: dict[str, Any] = {"key": key, "concurrency_key": concurrency_key, "order_key": order_key}
+    keys |= {each.value: False for each in without or () if keys.get(each.value) is None}
     value = parse_json("--payload", payload)
     due_time = None if due is None else parse_time("--due", due)
     result = "Ok"
-    async with open_client(settings) as client:
+    async with open_client(settings, reads=True, encryption=encryption) as client:
         try:
             job_id = await client.enqueue(
                 wire_name,
@@ -137,20 +157,18 @@ async def enqueue(
                 queue=queue_name,
                 delay=delay,
                 due=due_time,
-                key=key,
                 parents=parent or (),
                 mode=mode,
                 tags=[parse_tag(text) for text in tag or ()],
                 retry=retry,
-                priority=parse_priority(priority),
-                concurrency_key=concurrency_key,
-                order_key=order_key,
+                priority=None if priority is None else parse_priority(priority),
                 expires_in=expires_in,
                 deadline=None if deadline is None else parse_time("--deadline", deadline),
                 cancel_at_deadline=cancel_at_deadline,
                 actor=actor,
                 on_duplicate="raise",
                 timeout=timeout,
+                **keys,
             )
         except Duplicate as duplicate:
             job_id, result = duplicate.job_id, duplicate.result.value
@@ -159,7 +177,7 @@ async def enqueue(
         print_json({"result": result, "job_id": job_id})
     else:
         print_line(job_id)
-    await check_queue(settings, queue_name)
+    await check_queue(settings, queue_of(JobId(job_id)))
 
 
 @with_filters

@@ -78,6 +78,7 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
         job_id=JobId(f"{job.queue}/rerun-{origin}-{check_generation(generation)}"),
         wire_name=job.wire_name,
         due_time=None if job.schedule_id is None else tick_of(job.job_id, job.tags) or job.due_time,
+        complete=True,
         **options,
     )
 

@@ -37,6 +37,13 @@ class EndWatch:
             await asyncio.sleep(after)
         return await dispatcher.watch(self.job_id, self.secret)
 
+    def follow(self, dispatcher: Dispatcher, job_id: JobId) -> None:
+        """Watch the job under the id that an engine has given it, if that is another one."""
+        if job_id != self.job_id:
+            _abandon(self._reply)
+            self.job_id = job_id
+            self._reply = asyncio.create_task(self._ask(dispatcher, 0))
+
     def __enter__(self) -> Self:
         return self
 

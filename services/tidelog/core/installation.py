@@ -8,11 +8,12 @@ roster only once it has got `publish_roster`.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from tidelog.core.decide import decide, end_parked_waits, fire_timers, partition_for, receive
 from tidelog.core.decision import Decision, Output, Position
+from tidelog.core.job_types import as_declared
 from tidelog.core.messages import PartitionMessage, target_of
 from tidelog.core.order import AFTER_MESSAGES, turn_of
 from tidelog.core.state.entities import Job
@@ -20,9 +21,11 @@ from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog.core.state.timers import earliest
 from tidelog_events.commands import Command
+from tidelog_events.completion import Declarations
 from tidelog_events.identity import JobId, Partition, QueueName, partition_of, queue_of
 from tidelog_events.instants import FIRST_INSTANT, Instant, Micros, later
-from tidelog_events.parsing import Invalid
+from tidelog_events.jsontext import Json
+from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.states import SCHEDULED
 
 _AT_ONCE: Final = Micros(0)
@@ -123,6 +126,15 @@ class Installation:
         """Simulate an outage of the engines: timers that are due before `until` fire only then."""
         self._now = until
         yield from self._fire()
+
+    def job_types(self, wire_name: str) -> Declarations:
+        """The declarations of a wire name that are in force."""
+        return self._partitions[0].job_types.named(wire_name)
+
+    def read(self, given: Mapping[str, Json], position: Position) -> Iterator[Output]:
+        """As `command`, for the fields that a sender has written. A job gets what its type declares."""
+        command = parse_command(given)
+        return self.command(as_declared(self._partitions[0], command, given), position)
 
     def command(self, command: Command | Invalid, position: Position) -> Iterator[Output]:
         """Decide a command in its partition, and then the messages that it sends to others."""

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Final
 
+from tidelog.core.job_types import is_complete_entry
 from tidelog.core.messages import FollowUp, PartitionMessage, StartChild
 from tidelog.core.rules.followups import parse_entry
 from tidelog.core.state.partition import PartitionState
@@ -116,9 +117,13 @@ def _entries_of(report: Report) -> list[Iterable[JsonBytes]]:
 
 
 def _starts_job_in_order(entries: Iterable[JsonBytes], state: PartitionState) -> bool:
-    """Whether one of these follow-ups or children is created in this partition, and needs its order there."""
+    """Whether one of these follow-ups or children may be created in this partition, and need its order there.
+
+    An entry that is not complete may get any queue and keys from its job type.
+    """
     return any(
-        _has_key(command) and partition_of(command.target_queue, state.partitions) == state.partition
+        not is_complete_entry(command)
+        or (_has_key(command) and partition_of(command.target_queue, state.partitions) == state.partition)
         for command in map(parse_entry, entries)
         if command is not None
     )

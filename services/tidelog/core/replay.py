@@ -8,7 +8,6 @@ from tidelog.core.installation import Installation
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, SECOND, Instant, NotAnInstant, from_seconds
 from tidelog_events.jsontext import Json, NotJson, loads
-from tidelog_events.parsing import parse_command
 from tidelog_events.record import JobRecord
 from tidelog_events.spellings import NotUtf8, decode_text, parse_time
 from tidelog_events.transitions import Transition
@@ -106,7 +105,7 @@ class Replay:
         if line.down_until is not None:
             yield from self._installation.skip_to(line.down_until)
         elif line.command is not None:
-            yield from self._installation.command(parse_command(_with_command_id(line)), (line.number,))
+            yield from self._installation.read(_with_command_id(line), (line.number,))
 
 
 def _with_command_id(line: Line) -> dict[str, Json]:

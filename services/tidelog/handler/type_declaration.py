@@ -4,7 +4,6 @@ from msgspec.structs import replace
 
 from tidelog.handler.declared_options import TypeOptions
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.hints import has_secret
 from tidelog.handler.json_schemas import arguments_schema, result_schema
 from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.jsontext import Json
@@ -20,7 +19,7 @@ def declaration_of(definition: AnyJobDefinition) -> JobTypeDeclaration:
         retry=definition.retry,
         arguments_schema=arguments_schema(signature),
         result_schema=result_schema(signature, by_alias=definition.sink is not None),
-        encrypted=definition.is_encrypted or has_secret(signature.schema),
+        encrypted=definition.is_encrypted,
     )
 
 

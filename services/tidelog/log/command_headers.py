@@ -16,13 +16,16 @@ from tidelog_events.codec import encode_command
 from tidelog_events.commands import (
     Claim,
     Command,
+    Enqueue,
     Outcome,
     OutcomeRow,
     PollSteps,
+    PutSchedule,
     Report,
     ReturnedOutcome,
     StepCommand,
 )
+from tidelog_events.completion import TypedT, as_sent
 from tidelog_events.jsontext import Json, dumps
 from tidelog_events.parsing import read_object
 from tidelog_events.wire import encode
@@ -64,7 +67,18 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
     if type(command) is PollSteps and command.wait_ends is not None:
         headers += ((_FIELDS_OF_0_13, encode({"wait_ends": command.wait_ends})),)
         command = replace(command, wait_ends=None)
+    elif type(command) is Enqueue or type(command) is PutSchedule:
+        command, headers = _split_completion(command)
     return encode_command(command), headers
+
+
+def _split_completion(command: TypedT) -> tuple[TypedT, tuple[Header, ...]]:
+    """An engine that applies no declarations needs none of the fields that say how to apply them."""
+    if (sent := as_sent(command)) is command:
+        return command, ()
+    values = {name: getattr(command, name, None) for name in ("complete", "provisional", "without")}
+    stated = {name: value for name, value in values.items() if value not in (None, ())}
+    return sent, ((_FIELDS_OF_0_13, encode(stated)),)
 
 
 def whole_command(record: NewRecord) -> bytes:

@@ -3,7 +3,9 @@
 A new command needs one line here. It can then be sent from a form (`actions.py`) and through the API.
 """
 
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from tidelog.client.building.checking import check_command, check_job_id
 from tidelog.client.building.schedule import check_default_time_zone
@@ -27,6 +29,7 @@ from tidelog.observer.status import consumer_group
 from tidelog.util.clock import wall_clock
 from tidelog_events import commands
 from tidelog_events.commands import Command, JobCommand, ScheduleCommand
+from tidelog_events.completion import with_stated_constants
 from tidelog_events.identity import queue_of
 from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, SignalReply, StepReply
 
@@ -121,6 +124,11 @@ def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> 
         _require_job_type(access, command, command.wire_name)
     if isinstance(command, commands.PutSchedule) and fields.get("time_zone") is None:
         check_default_time_zone()
+    if isinstance(command, commands.Enqueue) and command.job_id is None:
+        command = replace(command, queue=command.target_queue)  # only this queue has been checked
+    given: Any = command
+    if isinstance(command, commands.Enqueue | commands.PutSchedule):
+        command = with_stated_constants(given, fields)
     return command
 
 

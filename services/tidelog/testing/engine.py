@@ -13,9 +13,10 @@ from tidelog.core.installation import Installation
 from tidelog.core.state.retention import Retention
 from tidelog.util.transactions import Transaction, TransactionState
 from tidelog_events.codec import decode_reply, encode_reply
+from tidelog_events.completion import Declarations
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId, queue_of
 from tidelog_events.instants import Instant, Micros, format_instant
-from tidelog_events.parsing import parse_command, read_object
+from tidelog_events.parsing import read_object
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply
 from tidelog_events.schedule_record import ScheduleRecord, ScheduleView
@@ -71,6 +72,10 @@ class VirtualEngine:
         """The number of partitions."""
         return self._installation.partitions
 
+    async def job_types(self, wire_name: str) -> Declarations:
+        """The declarations of a wire name that are in force."""
+        return self._installation.job_types(wire_name)
+
     def open_inbox(self, client_id: ClientId, inbox: Inbox) -> None:
         """Call `inbox` with each reply to this client, before `decide` returns."""
         self._inboxes[client_id] = inbox
@@ -101,7 +106,7 @@ class VirtualEngine:
         self.pass_time(self.now)
         self.decisions += 1
         self._script.append((self.now, raw))
-        self._collect(self._installation.command(parse_command(read_object(raw)), (self.decisions,)))
+        self._collect(self._installation.read(read_object(raw), (self.decisions,)))
 
     def pass_time(self, until: Instant) -> None:
         """Advance virtual time, and fire each timer at its own time."""

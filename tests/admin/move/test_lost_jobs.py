@@ -24,7 +24,7 @@ app = App(encryption=Encryption(Keys({"one": bytes(32)}, current="one")))
 
 
 @app.job("note", queue="work")
-def note(text: str) -> None:
+def note(text: str = "") -> None:
     with Path("notes").open("a") as file:
         print(text, file=file)
 

@@ -185,6 +185,6 @@ def test_the_declaration_has_the_schemas_but_no_default_that_may_be_secret():
     assert arguments["properties"]["copies"] == {"type": "integer", "default": 2}
     assert arguments["$defs"]["Order"]["required"] == ["shopId"]
     assert json.loads(announced(plain).result_schema)["$defs"]["Row"]["required"] == ["day"]
-    assert (announced(plain).encrypted, announced(secret).encrypted) == (False, True)
+    assert not announced(secret).encrypted, "its workers could not read an envelope"
     assert b"password" in announced(secret).arguments_schema
     assert "hunter2" not in json.dumps([to_wire(announced(each)) for each in (plain, secret)])

@@ -38,7 +38,7 @@ app = App()
 
 
 @app.job("greet", queue="mail")
-async def greet(name: str) -> str:
+async def greet(name: str = "stranger") -> str:
     return f"hello {name}"
 
 

@@ -331,3 +331,28 @@ async def test_only_jobs_with_keys_cost_a_request_and_one_serves_all_that_are_re
         await house.send(*(enqueue(f"billing/{number}", command_id=f"{number}") for number in range(100)))
         await house.reply("99")
         assert asked == [TopicPartition(house.topics.links, METERS)]
+
+
+@pytest.mark.parametrize("cluster", ["memory"], indirect=True)
+async def test_an_enqueue_that_gets_its_key_from_its_type_overtakes_nothing_and_is_decided_once(wide_house):
+    """As it is written, it would be free. No stored position could skip it, so nothing overtakes it."""
+    house, bare = wide_house, plain_id(1)
+    declaration = {"job_types": {"work": {"queue": "billing", "order_key": "line"}}}
+    announce = {"type": "announce", "worker_id": "w", "application": "app", "digest": "d"}
+    async with serving(house, METERS):
+        announce |= {"partition": METERS, "declaration": declaration, "command_id": "announce"}
+        value = orjson.dumps(announce | {"reply_to": CLIENT_ID})
+        await house.append(NewRecord(house.topics.commands, METERS, None, value))
+        await house.reply("announce")
+        async with frozen_engine(house):
+            await succeed(house, "a/parent", entry("billing/1", order_key="line"))
+            await house.send(
+                enqueue("billing/2", command_id="2"),
+                enqueue(plain_id(0), command_id="free", complete=True),
+                enqueue(bare, command_id="bare"),
+                enqueue(plain_id(2), command_id="behind", complete=True),
+            )
+            await house.reply("free")
+        await house.reply("behind")
+    assert await enqueued(house) == [plain_id(0), "billing/1", "billing/2", bare, plain_id(2)]
+    assert set((await house.reply_counts()).values()) == {1}

@@ -19,11 +19,13 @@ from tests.values.encryption import contract
 
 from tidelog import App, Settings, Signal, outbox
 from tidelog.cli.admin import initialise
+from tidelog.client.building.checking import check_command
 from tidelog.encryption import Encryption, Keys, KeyStoreUnavailable
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
 from tidelog.monitor.app import Access, monitor_app
+from tidelog_events.commands import Enqueue
 from tidelog_projections.tables import data_keys as table
 
 KEY = bytes(range(32))
@@ -141,7 +143,8 @@ def send_payloads(api, client, settings, encryption):
         api.post("/api/v1/jobs", json=[job]),
         api.post("/api/v1/jobs", json={"wire_name": "foreign", "payload": CONTROL, "job_id": "idle/foreign"}),
         api.put(
-            "/api/v1/schedules/idle/a", json={"cron": "0 0 1 1 *", "wire_name": "export", "payload": KEPT}
+            "/api/v1/schedules/idle/a",
+            json={"cron": "0 0 1 1 *", "wire_name": "export", "payload": {"name": KEPT}},
         ),
         api.post("/api/v1/queues/default/signal", json={"key": "later", "payload": KEPT}),
     ):
@@ -149,7 +152,7 @@ def send_payloads(api, client, settings, encryption):
     wait_until(lambda: client.get("default/gated").signal.payload == f'"{KEPT}"'.encode())
     assert (client.get(gated).payload_value, client.schedule("idle/a").payload_value) == (
         {"name": KEPT},
-        KEPT,
+        {"name": KEPT},
     )
     assert CONTROL in api.get("/api/v1/jobs/idle/foreign/payload").text
 
@@ -184,12 +187,13 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
             client.enqueue("export", key="ann", signal=Signal("go"), **ann)
             client.signal("go", f" for {ERASED}", data_key="user-1")
             client.enqueue("export", key="later", delay=3_600, **ann)
-            keyless.enqueue("export", {"name": CONTROL}, key="control")
+            control = {"wire_name": "export", "payload": {"name": CONTROL}, "job_id": "default/control"}
+            keyless.execute(check_command(Enqueue, **control, complete=True))  # as from before the encryption
             with psycopg.connect(postgres_dsn) as connection:
                 outbox.enqueue(connection, "export", key="outbox", app=app, **ann)
             asyncio.run(enqueue_bob())
             with closing(App(settings, encryption=Encryption(Keys({"other": KEY}))).sync_client()) as other:
-                other.enqueue("export", key="other", delay=3_600)
+                other.enqueue("export", {"name": "x"}, key="other", delay=3_600)
             for key in ("ann", "control", "outbox", "bob"):
                 assert client.wait(f"default/{key}.failed").terminal_cause == "LookupError"
             assert client.get("default/ann").output_value == f"exported {ERASED} for {ERASED}"

@@ -64,8 +64,8 @@ def log_of(h):
 
 
 async def enqueue_as_is(h, wire_name, job_id, payload):
-    """As SQL and the command line do."""
-    command = check_command(Enqueue, wire_name=wire_name, job_id=job_id, payload=payload)
+    """As a job from before the encryption was stored."""
+    command = check_command(Enqueue, wire_name=wire_name, job_id=job_id, payload=payload, complete=True)
     assert (await h.client._dispatcher.execute(command, "enqueue", 10)).result == "Ok"  # noqa: SLF001
     return job_id
 

@@ -122,6 +122,7 @@ def _command(saved: lost_jobs.LostJob, actor: str | None) -> Enqueue:
         due_time=None if job.wait is not None and job.wait.named else job.due_time,
         parents=() if is_released else parents,
         mode=job.mode,
+        complete=True,
         member_of=job.member_of,
         **options,
     )

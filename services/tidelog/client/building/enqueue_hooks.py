@@ -12,7 +12,7 @@ from uuid import UUID
 
 from tidelog.client.building.checking import check_tags
 from tidelog.client.invalid import InvalidCommand
-from tidelog_events.wire import Tag
+from tidelog_events.wire import Tag, merged_tags
 
 EnqueueHook: TypeAlias = Callable[[], Mapping[str, str | int | UUID | None] | None]
 """Returns the keys and values of tags."""
@@ -44,12 +44,6 @@ def _as_tags(returned: object) -> Sequence[Tag]:
         raise InvalidCommand("tags", f'the result is a {type(returned).__name__}; return {{"key": "value"}}')
     pairs = [(key, value) for key, value in (returned or {}).items() if value not in (None, "")]
     return check_tags([{key: str(value) if isinstance(value, int | UUID) else value} for key, value in pairs])
-
-
-def merged_tags(own: Sequence[Tag], added: Sequence[Tag]) -> list[Tag]:
-    """The tags of a job, and then the added ones, except for pairs whose keys it has."""
-    keys = {tag[0] for tag in own if isinstance(tag, tuple)}
-    return [*own, *(tag for tag in added if isinstance(tag, str) or tag[0] not in keys)]
 
 
 @contextmanager

@@ -8,7 +8,6 @@ from typing import Any, Final, Literal, TypeAlias, TypedDict, get_args
 
 from tidelog.client.building.checking import check_tags, check_time
 from tidelog.client.building.debounce import Debounce, encoded_debounce
-from tidelog.client.building.enqueue_hooks import merged_tags
 from tidelog.client.building.ids import now
 from tidelog.client.invalid import InvalidCommand
 from tidelog.retry import Retry
@@ -17,6 +16,7 @@ from tidelog_events.jsontext import Json
 from tidelog_events.options import DECLARED_OPTIONS
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import CatchUp, DependencyMode
+from tidelog_events.wire import merged_tags
 
 TagLike: TypeAlias = str | tuple[str, str] | Mapping[str, str]
 """A label, or a key with its value: `"urgent"`, `("customer", "42")`, `{"customer": "42"}`."""
@@ -134,6 +134,11 @@ def with_declared(own: Mapping[str, Json], declared: Mapping[str, Json]) -> dict
         case list(first), list(second):
             options["tags"] = encoded_tags(merged_tags(check_tags(first), check_tags(second)))
     return options
+
+
+def overridden(own: Mapping[str, Json]) -> tuple[str, ...]:
+    """The `without` of a command whose sender lacks the job type: what it has removed, or set itself."""
+    return tuple(name for name in DECLARED_OPTIONS if name in own and name != "tags")
 
 
 def priority_number(priority: PriorityName | int) -> Json:

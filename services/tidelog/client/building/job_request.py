@@ -48,6 +48,7 @@ class JobRequest(Generic[R_co]):
         complete_payload: the payload with the unset fields of its models in their own places, if it has any.
             The stored digest of a call covers this form.
         options: the priority, keys and tags that its type declares, in the form of commands.
+        is_bare: whether it was made from a wire name, without the declaration of its type.
     """
 
     wire_name: str
@@ -60,6 +61,7 @@ class JobRequest(Generic[R_co]):
     enqueue_hooks: Sequence[EnqueueHook] | None = field(default=None, repr=False, compare=False, kw_only=True)
     complete_payload: bytes | None = field(default=None, repr=False, compare=False, kw_only=True)
     options: Mapping[str, Json] = field(default=MappingProxyType({}), repr=False, compare=False, kw_only=True)
+    is_bare: bool = field(default=False, repr=False, compare=False, kw_only=True)
     has_secrets: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -109,7 +111,7 @@ def request_of(job: object, payload: object) -> JobRequest:
         ValueError: a payload together with a `JobRequest`, which has its own.
     """
     if isinstance(job, str):
-        return JobRequest(job, _payload_of(payload), DEFAULT_QUEUE, DEFAULT_RETRY)
+        return JobRequest(job, _payload_of(payload), DEFAULT_QUEUE, DEFAULT_RETRY, is_bare=True)
     if callable(job) and hasattr(job, "wire_name"):
         raise TypeError(f"{job!r} is a handler. Pass the result of its .job(...), with the job's arguments")
     if not isinstance(job, JobRequest):

@@ -6,10 +6,12 @@ from datetime import timedelta
 from typing import Unpack
 from zoneinfo import ZoneInfo
 
+from msgspec.structs import replace as replace_fields
+
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.ids import now
-from tidelog.client.building.job_options import ScheduleOptions, encoded_options, with_declared
+from tidelog.client.building.job_options import ScheduleOptions, encoded_options, overridden, with_declared
 from tidelog.client.building.job_request import JobRequest, request_of
 from tidelog.client.building.newjob import named_policy
 from tidelog.client.invalid import InvalidCommand, shown
@@ -183,6 +185,13 @@ def declared_schedule(schedule: Schedule, catalog: Catalog) -> Schedule:
     declared = copy(schedule)
     declared._declare(request)  # noqa: SLF001
     return declared
+
+
+def bare_command(schedule: Schedule, command: PutSchedule) -> PutSchedule | None:
+    """For a schedule that was made from a wire name, its command as one that its job type completes."""
+    if schedule._by_name is None:  # noqa: SLF001
+        return None
+    return replace_fields(command, complete=False, without=overridden(schedule._own))  # noqa: SLF001
 
 
 def definition_of(schedule: Schedule) -> dict[str, Json]:

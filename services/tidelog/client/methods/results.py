@@ -119,11 +119,14 @@ class ResultMethods(EnqueueMethods):
             secret = token_hex(16)
             options["command_id"] = command_id_for(secret)
         new = self._new_job(job, payload, options)
+        if isinstance(job, str):
+            new = await self._dispatcher.declared(new, timeout)
         # The watch begins first, so that it shares an append and a transaction with the enqueue.
         with EndWatch(self._dispatcher, JobId(new.job_id), timeout, secret) as watch:
             is_enqueued = False
             try:
-                await submit_one(self._dispatcher.span, self._dispatcher.enqueue, new, timeout)
+                job_id = await submit_one(self._dispatcher.span, self._dispatcher.enqueue, new, timeout)
+                watch.follow(self._dispatcher, JobId(job_id))
                 is_enqueued, limit = True, watch.seconds_left + _LATE_SECONDS if self.reads.lags else None
                 if self._on_wait is not None:
                     self._on_wait()

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from tidelog.client.building.checking import check_command
-from tidelog.client.building.schedule import Schedule, check_time_zone, declared_schedule
+from tidelog.client.building.schedule import Schedule, bare_command, check_time_zone, declared_schedule
 from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encoding import encrypted_schedule, stored_command
@@ -30,10 +30,12 @@ class ScheduleMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         check_time_zone(schedule)
-        if self._catalog is not None:
-            schedule = declared_schedule(schedule, self._catalog)
-        command = schedule.command(actor=actor, command_id=command_id)
-        command = encrypted_schedule(self.codec, command, has_secrets=schedule.has_secrets)
+        declared = schedule if self._catalog is None else declared_schedule(schedule, self._catalog)
+        command = declared.command(actor=actor, command_id=command_id)
+        if declared is schedule and (bare := bare_command(schedule, command)) is not None:
+            found = await self._dispatcher.completed(bare, timeout)
+            command = bare if found is None else found.command
+        command = encrypted_schedule(self.codec, command, has_secrets=declared.has_secrets)
         command = await stored_command(self.codec, command)
         await self._dispatcher.expect(command, f"put of schedule {schedule.schedule_id}", timeout, Result.OK)
 

@@ -255,13 +255,16 @@ def _awaited(job: NewJob, by_id: Mapping[str, NewJob]) -> set[str]:
 
 def result_of(job: NewJob, reply: Reply) -> str | TidelogError:
     """The result of a job: its id, or an exception if an engine rejected it."""
+    job_id = job.job_id
+    if job.bare is not None and isinstance(reply, EnqueueReply):  # an engine has applied its declaration
+        job_id = reply.job_id or job_id
     match reply.result:
         case Result.OK:
-            return job.job_id
+            return job_id
         case Result.DUPLICATE:
             if not isinstance(reply, EnqueueReply):
                 return Duplicate(job.job_id)
-            return Duplicate(job.job_id, reply.state, purged=reply.purged is True)
+            return Duplicate(job_id, reply.state, purged=reply.purged is True)
         case Result.UNKNOWN_PARENT:
             reason = reply.message if isinstance(reply, EnqueueReply) else None
             return UnknownParent(job.job_id, reason or f"one of {', '.join(job.parents)} does not exist")

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from tidelog.log.command_headers import CAN_WAIT
 from tidelog.log.port import NewRecord
 from tidelog_events.identity import CommandId, JobId, Partition, QueueName, queue_of
-from tidelog_events.replies import Reply, Result
+from tidelog_events.replies import EnqueueReply, Reply, Result
 
 _logger: Final = logging.getLogger("tidelog.client.client")
 
@@ -91,6 +91,14 @@ class UnconfirmedEnqueues:
                 "topic `rejects`: see `tidelog doctor`. From now on, this client waits for each reply.",
                 enqueue.job_id,
                 reply.result,
+            )
+        elif isinstance(reply, EnqueueReply) and reply.job_id not in (None, enqueue.job_id):
+            self._has_met_refusal = True
+            _logger.error(
+                "The job %s has got the id %s, after its enqueue had returned, because a worker has declared "
+                "its type meanwhile. From now on, this client waits for each reply.",
+                enqueue.job_id,
+                reply.job_id,
             )
 
     def forget_before(self, partition: Partition, sent_at: float) -> None:

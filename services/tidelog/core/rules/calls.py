@@ -15,7 +15,7 @@ from tidelog.core.messages import CancelChild, ChildEnded, StartChild
 from tidelog.core.rules.control import request_cancellation, requeue_job
 from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.rules.dependencies import resolve_dependents
-from tidelog.core.rules.followups import parse_entry
+from tidelog.core.rules.followups import parse_entry, read_entry, reason_of
 from tidelog.core.rules.steps import (
     StepRefusal,
     ends_wait,
@@ -37,6 +37,7 @@ from tidelog_events.bounds import (
 from tidelog_events.calls import Caller, CallFailure, Child
 from tidelog_events.causes import CancelCause, CancelKind, is_unstored_success
 from tidelog_events.commands import Cancel, Enqueue, RecordStep, Report, ReturnedOutcome
+from tidelog_events.fields import InvalidValue
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Result, StepReply
@@ -122,7 +123,7 @@ def _next_call(decision: Decision, job: Job, ended: str, output_bytes: int) -> R
     if not calls or journal is None or job.wait is None or all(each.name != ended for each in job.wait.named):
         return None
     command = calls.popleft()
-    name, enqueue = command.name.partition(":")[2], parse_entry(command.value)
+    name, enqueue = command.name.partition(":")[2], _child_in(decision.state, command.value)
     is_sure = (
         job.wait.until == job.due_time == LAST_INSTANT
         and not job.paused
@@ -130,7 +131,7 @@ def _next_call(decision: Decision, job: Job, ended: str, output_bytes: int) -> R
         and journal.steps.keys().isdisjoint((command.name, TryName.ENDED.of(name, 1)))
         and len(name) <= MAX_CALL_NAME_CHARS
         and not CALL_NAME.fullmatch(name)
-        and enqueue is not None
+        and isinstance(enqueue, Enqueue)
         and enqueue.job_id is not None
         and _refusal(job.as_caller(name, decision.state.sequence), enqueue) is None
     )
@@ -139,9 +140,25 @@ def _next_call(decision: Decision, job: Job, ended: str, output_bytes: int) -> R
     return command if is_sure else None
 
 
+def _child_in(state: PartitionState, value: JsonBytes) -> Enqueue | str | None:
+    """The enqueue of a call's child, or why it does not fit its job type. None if it is invalid."""
+    try:
+        enqueue = read_entry(state, value)
+    except InvalidValue as error:
+        return reason_of(error)
+    if (
+        enqueue is not None
+        and enqueue.debounce is not None
+        and (parse_entry(value) or enqueue).debounce is None
+    ):
+        return 'its job type declares a debounce, so any later change would cancel it. Name that in "without"'
+    return enqueue
+
+
 def _begin_call(decision: Decision, command: RecordStep, job: Job) -> StepRefusal | None:
     parts, journal = CALL_NAME.fullmatch(command.name), job.journal or Journal()
-    name, enqueue = command.name if parts is None else parts["step"], parse_entry(command.value)
+    name = command.name if parts is None else parts["step"]
+    enqueue = _child_in(decision.state, command.value)
     number = last_try(name, journal.steps)
     refusal: str | None
     if command.name != TryName.CALL.of(name, number + 1) or len(name) > MAX_CALL_NAME_CHARS:
@@ -150,6 +167,8 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> StepRefusa
         refusal = "its name has the form of a step of another call"
     elif name in journal.calls:
         refusal = "its last try has not ended"
+    elif isinstance(enqueue, str):
+        refusal = enqueue
     elif enqueue is None or enqueue.job_id is None:
         refusal = "its value must have the fields of a valid enqueue, with a job_id"
     else:

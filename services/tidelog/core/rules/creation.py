@@ -6,6 +6,7 @@ A new job is Cancelled if it can never run, AwaitingParent if it has to wait, an
 from typing import Final, NamedTuple
 
 from tidelog.core.decision import Decision
+from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.batches import may_join
 from tidelog.core.rules.dependencies import has_line, resolve_dependents
 from tidelog.core.rules.unique import debounced, replace_waiting
@@ -93,6 +94,7 @@ def create_job(
         event.state = JobState.AWAITING_PARENT
         event.parents_remaining = _count_awaited_parents(command, parents)
     decision.emit(event)
+    warn_if_exposed(decision, event)
 
     if event.state is SCHEDULED:
         decision.wake_claims(event.queue)

@@ -4,11 +4,12 @@ Follow-ups for other partitions are sent there as messages. Their enqueue is nev
 parent can be the job that has succeeded.
 """
 
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision
+from tidelog.core.job_types import entry_as_declared
 from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkParent
 from tidelog.core.rules.batches import close
 from tidelog.core.rules.creation import create_job, exceeded_limit
@@ -16,8 +17,9 @@ from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success
+from tidelog_events.fields import InvalidValue
 from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
-from tidelog_events.jsontext import JsonBytes, loads
+from tidelog_events.jsontext import Json, JsonBytes, loads
 from tidelog_events.parsing import parse_command
 from tidelog_events.replies import InvalidReply, Result
 from tidelog_events.states import JobState
@@ -98,7 +100,11 @@ def _read(
         return None
     found: list[tuple[JobId, Enqueue]] = []
     for number, text in enumerate(row.follow_ups):
-        command = parse_entry(text)
+        try:
+            command = read_entry(decision.state, text)
+        except InvalidValue as error:
+            decision.warn_once(reporter, "follow-up", f"has a follow-up that is refused: {reason_of(error)}")
+            return None
         if (
             command is None
             or exceeded_limit(command) is not None
@@ -127,8 +133,23 @@ def _has_other_type(state: PartitionState, job_id: JobId, wire_name: str) -> boo
 
 
 def parse_entry(text: JsonBytes) -> Enqueue | None:
-    """The command for a follow-up or the child of a call. None if it is invalid."""
-    fields = loads(text)
+    """The command for a follow-up or the child of a call, as it was sent. None if it is invalid."""
+    return _parse(loads(text))
+
+
+def read_entry(state: PartitionState, text: JsonBytes) -> Enqueue | None:
+    """As `parse_entry`, with what its job type declares. Raises `InvalidValue` if it does not fit that."""
+    fields: Any = loads(text)
+    command = _parse(fields)
+    return None if command is None else entry_as_declared(state, command, fields)
+
+
+def reason_of(error: InvalidValue) -> str:
+    """Why an entry does not fit its job type."""
+    return f"its {error.path[1:]} {error.message}"
+
+
+def _parse(fields: Json) -> Enqueue | None:
     if not isinstance(fields, dict) or not _COMMON_FIELDS.isdisjoint(fields):
         return None
     command = parse_command({"type": Enqueue.TYPE, **fields})

@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
+from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.dependencies import has_line
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
 from tidelog.core.state.schedule_index import trigger_job_id
@@ -192,27 +193,27 @@ def _create_job(
         state = JobState.CANCELLED
     elif schedule.order_key is not None and has_line(decision.state, schedule.queue, schedule.order_key):
         state = JobState.AWAITING_PARENT
-    decision.emit(
-        derive(
-            Enqueued,
-            schedule,
-            **decision.event_fields(),
-            actor=actor,
-            job_id=job_id,
-            ordinal=0,
-            state=state,
-            deadline=deadline,
-            attempt=0,
-            due_time=due_time,
-            parents=(),
-            mode=DependencyMode.ON_SUCCESS,
-            parents_remaining=0,
-            trace_context=None,
-            workflow_id=None,
-            terminal_at=decision.now if is_overdue else None,
-            terminal_cause=DEADLINE_PASSED.text if is_overdue else None,
-        )
+    event = derive(
+        Enqueued,
+        schedule,
+        **decision.event_fields(),
+        actor=actor,
+        job_id=job_id,
+        ordinal=0,
+        state=state,
+        deadline=deadline,
+        attempt=0,
+        due_time=due_time,
+        parents=(),
+        mode=DependencyMode.ON_SUCCESS,
+        parents_remaining=0,
+        trace_context=None,
+        workflow_id=None,
+        terminal_at=decision.now if is_overdue else None,
+        terminal_cause=DEADLINE_PASSED.text if is_overdue else None,
     )
+    decision.emit(event)
+    warn_if_exposed(decision, event)
     decision.wake_claims(schedule.queue)
 
 

@@ -32,6 +32,7 @@ from tidelog.monitor.api.common import (
     schema_of,
 )
 from tidelog.monitor.api.idempotency import REUSED, IdempotencyKeys
+from tidelog.monitor.connections import Connections
 from tidelog.monitor.operations import OPERATIONS, execute, prepare, prepare_rerun, submit
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import Access, Scope
@@ -48,7 +49,7 @@ from tidelog_events.states import CatchUp
 
 _erasure_logger = logging.getLogger("tidelog.monitor.api.erasure")
 
-_OURS: Final = frozenset({"type", "command_id", "reply_to", "actor"})
+_OURS: Final = frozenset({"type", "command_id", "reply_to", "actor", "provisional", "complete"})
 """Fields that the monitor sets."""
 _FIELDS: Final = {"{key}": "job_id", "{name}": "schedule_id", "{queue}": "queue"}
 """Maps a path parameter to the command's field that the path identifies."""
@@ -222,8 +223,8 @@ async def enqueue(
     digest = "" if key is None else _digest(text)  # once, since there may be 10,000 jobs
     connections, jobs = connections_of(request), []
     for index, item in enumerate([text] if items is None else items):
-        job = prepare(access, Enqueue, _enqueue_fields(access, parse(item), key, index, digest))
-        jobs.append(await connections.prepared(job))
+        fields = await _enqueue_fields(connections, access, parse(item), key, index, digest)
+        jobs.append(await connections.prepared(prepare(access, Enqueue, fields)))
         await asyncio.sleep(0)  # other requests are served in between
     keys: IdempotencyKeys = request.app.state.idempotency_keys
     uses: dict[str, str] = {}
@@ -262,14 +263,22 @@ def _refuse_reuse(access: Access, key: str, replies: Sequence[Reply]) -> None:
             raise Problem(422, REUSED, result=Result.DUPLICATE)
 
 
-def _enqueue_fields(access: Access, job: Json, key: str | None, index: int, digest: str) -> dict[str, Json]:
+async def _enqueue_fields(
+    connections: Connections, access: Access, job: Json, key: str | None, index: int, digest: str
+) -> dict[str, Json]:
     """The fields of an enqueue, with ids. With an Idempotency-Key, a repeated request has the same ones.
 
     `digest` is the digest of the whole body.
     """
     fields = read_fields(Enqueue, job)
     if fields.get("job_id") is None:
-        queue = fields.get("queue") or DEFAULT_QUEUE
+        queue, fields["provisional"] = fields.get("queue"), ["key"]
+        if queue is None and isinstance(wire_name := fields.get("wire_name"), str):
+            if (declaration := await connections.job_types.find(wire_name, None)) is not None:
+                queue = declaration.queue
+            elif access.grants.allows_job_type(Scope.ENQUEUE, None, wire_name):
+                fields["provisional"] = ["queue", "key"]  # an engine may know the type, and choose any queue
+        queue = queue or DEFAULT_QUEUE
         fields["job_id"] = f"{queue}/{new_id() if key is None else _digest(access.name, key, str(index))}"
     fields["command_id"] = new_id() if key is None else _digest(access.name, key, str(index), digest)
     return fields

@@ -100,8 +100,8 @@ class Grants:
         """Whether the scope is granted for some job type in a queue, or in all queues if it is None."""
         return bool(self._job_types(scope, queue))
 
-    def allows_job_type(self, scope: Scope, queue: str, wire_name: str | None) -> bool:
-        """Whether the scope is granted for a job type in a queue, or for all types if it is None."""
+    def allows_job_type(self, scope: Scope, queue: str | None, wire_name: str | None) -> bool:
+        """Whether the scope is granted for a job type in a queue. None stands for all of them."""
         return any(_matches(wire_name, pattern) for pattern in self._job_types(scope, queue))
 
     def queues(self, scope: Scope) -> list[str]:

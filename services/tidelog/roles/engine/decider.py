@@ -109,11 +109,11 @@ class RecordDecider:
             if index < positions.decided:
                 continue
             positions.decided = index
-            if element.turn is AFTER_MESSAGES and await self._inputs.must_wait(record):
-                return
-            if positions.overtaken and element.turn is FREE and (record.offset, index) < positions.overtaken:
+            if positions.overtaken and element.is_free and (record.offset, index) < positions.overtaken:
                 self._pipeline.batch.has_changes = True  # of the position
                 continue
+            if element.turn is AFTER_MESSAGES and await self._inputs.must_wait(record):
+                return
             if index and self._pipeline.batch.size >= self._limits.max_bytes:
                 await self._begin_next_batch(now)
             await self._decide(record, element, now)
@@ -129,9 +129,12 @@ class RecordDecider:
         first = max(positions.overtaken or (0, 0), (positions.commands, positions.decided))
         waiting: set[type] = set()
         for index, element in enumerate(self._intake.commands_in(record)):
-            if element.turn is not FREE:
+            if not element.is_free:
                 waiting.add(type(element.command))
             elif (record.offset, index) >= first:
+                if element.turn is not FREE:  # its job type has given it a key, and no position could skip it
+                    self._inputs.stop_overtaking(record)
+                    return
                 positions.overtaken = record.offset, index
                 if index and self._pipeline.batch.size >= self._limits.max_bytes:
                     await self._begin_next_batch(now)

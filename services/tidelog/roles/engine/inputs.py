@@ -84,6 +84,7 @@ class Inputs:
         self._is_last_passed_done = False
         self._passed_outcomes: deque[int] = deque()  # the offsets of those with a waiting report or step
         self._last_passed_signal = -1  # the offset of the newest one with a waiting signal
+        self._impassable = -1  # the offset of the record at which overtaking has stopped
         self._unread_end = 0  # where `commands` ended when waiting commands last filled the memory
 
     @property
@@ -182,7 +183,12 @@ class Inputs:
 
     def next_to_overtake(self) -> Record | None:
         """The next record whose free commands go before an overdue command, if any."""
-        return self._commands.records[0] if self._commands.records and self._is_overdue else None
+        records = self._commands.records
+        return records[0] if records and self._is_overdue and records[0].offset != self._impassable else None
+
+    def stop_overtaking(self, record: Record) -> None:
+        """The rest of that record, and all later ones, wait for their turn."""
+        self._impassable = record.offset
 
     def note_overtaken(self, waiting: set[type]) -> None:
         """The free commands of that record are decided. `waiting` has the classes of its other commands.

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tidelog.core.decide import decide, decide_rest, partition_for, receive
 from tidelog.core.decision import Decision
+from tidelog.core.job_types import as_declared, may_expose, without_secrets
 from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
 from tidelog.core.order import AFTER_MESSAGES, FREE, RecordTurns, Turn, turn_of
 from tidelog.core.state.partition import PartitionState
@@ -18,7 +19,8 @@ from tidelog.log.topics import Topics
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch, Headers
 from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command, values_in
-from tidelog_events.commands import Claim, Command, Enqueue
+from tidelog_events.commands import Claim, Command, Enqueue, PutSchedule
+from tidelog_events.completion import as_sent
 from tidelog_events.identity import ClientId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
@@ -40,30 +42,23 @@ class Element:
     """One command of a record.
 
     Attributes:
-        value: its encoding.
+        value: its encoding, as it was sent.
         index: its place in an array. None if it is alone.
+        is_free: whether it is `FREE` as it was sent. Stored positions go by that, since job types may change.
+        is_changed: whether it has been completed from its job type, or refused by it.
     """
 
     command: Command | Invalid | NotACommand
     value: bytes | None
     index: int | None
     turn: Turn
+    is_free: bool = True
+    is_changed: bool = False
 
 
 def is_message(record: Record) -> bool:
     """Whether a record is a message of another partition, not a command."""
     return MESSAGE in record.headers
-
-
-def _read_command(record: Record, value: bytes | None) -> Command | Invalid | NotACommand:
-    """Parse one of the values that `values_in` finds in a record."""
-    try:
-        given = read_object(value)
-        if record.headers:
-            add_new_fields(given, record.headers)
-    except NotACommand as error:
-        return error.with_traceback(None)
-    return parse_command(given)
 
 
 def _single(record: Record, value: bytes | None, index: int | None) -> Record:
@@ -113,12 +108,30 @@ class Intake:
         self._key_reminder = Reminder()
 
     def commands_in(self, record: Record) -> Iterator[Element]:
-        """Parse the commands of a record one by one, each with what it waits for."""
-        values, turns = values_in(record.value), RecordTurns(self._state)
-        for index, value in enumerate(values):
-            command = _read_command(record, value)
-            turn = FREE if isinstance(command, NotACommand) else turns.of_next(command)
-            yield Element(command, value, None if len(values) == 1 else index, turn)
+        """Parse and complete the commands of a record one by one, each with what it waits for."""
+        state, values = self._state, values_in(record.value)
+        turns = RecordTurns(state)
+        is_forwarded = record.topic != self._commands_topic
+        is_awaited = UNAWAITED not in record.headers
+        for number, value in enumerate(values):
+            index = None if len(values) == 1 else number
+            try:
+                given = read_object(value)
+                if record.headers:
+                    add_new_fields(given, record.headers)
+            except NotACommand as error:
+                yield Element(error.with_traceback(None), value, index, FREE)
+                continue
+            sent = parse_command(given)
+            turn = turns.of_next(sent)
+            is_free = turn is FREE
+            if not is_forwarded:
+                command = as_declared(state, sent, given, is_awaited=is_awaited)
+            else:  # the partition that has read it first has completed it
+                command = as_sent(sent) if isinstance(sent, Enqueue | PutSchedule) else sent
+            if command is not sent and type(command) is Enqueue and turn is not AFTER_MESSAGES:
+                turn = turn_of(command, state)
+            yield Element(command, value, index, turn, is_free, command is not sent)
 
     async def decide_message(
         self,
@@ -149,9 +162,9 @@ class Intake:
         if isinstance(command, NotACommand):
             batch.reject(_single(record, value, index), str(command))
             return
-        parsed = command
+        parsed = None if element.is_changed else command
         if type(command) is Enqueue:
-            if index is None and record.key and record.key != command.target_queue.encode():
+            if index is None and parsed and record.key and record.key != command.target_queue.encode():
                 self._warn_of_key(record, command)
             if command.expires_in is not None or record.headers:
                 command = _completed(command, record, now)
@@ -164,7 +177,7 @@ class Intake:
                 self._forward(batch, _single(record, forwarded, index), command, target)
                 return
         if command.reply_to is None and isinstance(command, Invalid):
-            batch.reject(_single(record, value, index), command.message)
+            batch.reject(self._for_rejects(record, value, index, command), command.message)
         else:
             self._decide_here(batch, command, record, value, index, now)
 
@@ -195,12 +208,20 @@ class Intake:
             batch.deferred += 1
         sender = None if index is None else command.reply_to
         is_awaited = command.reply_to is not None and UNAWAITED not in record.headers
-        source = None if is_awaited else (command, _single(record, value, index))
+        source = None if is_awaited else (command, self._for_rejects(record, value, index, command))
         if CAN_WAIT in record.headers:
             batch.add_deferred(decision, sender, source)
         else:
             batch.add(decision, sender, source)
         self.unfinished = None if decision.rest is None else (decision, sender)
+
+    def _for_rejects(
+        self, record: Record, value: bytes | None, index: int | None, command: Command | Invalid
+    ) -> Record:
+        """As `_single`, but without the plain payload of an encrypted job type."""
+        if isinstance(command, Invalid) or may_expose(self._state, command):
+            value = without_secrets(self._state, read_object(value)) or value
+        return _single(record, value, index)
 
     def continue_command(self, batch: CommitBatch) -> None:
         """Decide the next part of the unfinished command."""
@@ -232,12 +253,13 @@ class Intake:
         room = MAX_RECORD_BYTES - record_size(record.key, record.value, headers)
         if record.topic != self._commands_topic:
             batch.reject(
-                record,
+                self._for_rejects(record, record.value, None, command),
                 f"a {command.TYPE} for partition {target} was forwarded to partition {self._state.partition}",
             )
         elif room < 0:
             # Other producers may write larger records than the port accepts.
-            batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
+            reason = f"a {command.TYPE} for partition {target} is too large to be forwarded"
+            batch.reject(self._for_rejects(record, record.value, None, command), reason)
         else:
             is_ordered = turn_of(command, self._state) is AFTER_MESSAGES and room >= AFTER_COMMANDS_BYTES
             batch.forward(record, target, headers, is_ordered=is_ordered)

@@ -865,14 +865,83 @@ END $$;
 -- The schema of the projection. A database with only an outbox has nothing else in it.
 CREATE SCHEMA IF NOT EXISTS tidelog;
 
--- Enqueue a job when this transaction commits. Returns the job's id.
+-- The declarations that may apply to a job, as `declaration_for` in Python chooses them. NULL if none is known: the
+-- database may have no tables, or those of another installation.
+CREATE OR REPLACE FUNCTION declarations_of(wire_name text, queue text) RETURNS jsonb[]
+LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
+BEGIN
+    IF has_table_privilege(to_regclass('tidelog.job_types'), 'SELECT') IS NOT TRUE
+        OR (SELECT count(*) FROM topics t WHERE t.name LIKE '%.commands') <> 1
+    THEN
+        RETURN NULL;
+    END IF;
+    RETURN (
+        SELECT coalesce(
+            array_agg(DISTINCT t.declaration::jsonb) FILTER (WHERE t.queue = declarations_of.queue),
+            array_agg(DISTINCT t.declaration::jsonb)
+        )
+        FROM tidelog.job_types t WHERE t.wire_name = declarations_of.wire_name
+    );
+END $$;
+
+-- Predicts the declared key of a job where that is its template with the values just as they were sent. NULL in any
+-- other case: only `key_texts.py` knows how values are converted and marked, so the engine then derives the key.
+CREATE OR REPLACE FUNCTION plain_key(declaration jsonb, payload json) RETURNS text
+LANGUAGE plpgsql IMMUTABLE SET search_path FROM CURRENT SET jit = off AS $$
+DECLARE
+    literals CONSTANT text[] := regexp_split_to_array(declaration ->> 'key', '\{[^{}]+\}');
+    names CONSTANT text[] := ARRAY(SELECT m[1] FROM regexp_matches(declaration ->> 'key', '\{([^{}]+)\}', 'g') m);
+    separators CONSTANT text :=
+        (SELECT string_agg(left(literal, 1), '') FROM unnest(literals[2:cardinality(names)]) literal);
+    key text := literals[1];
+    texts text := '';
+    free_values integer := 0;  -- those without a fixed length
+    described jsonb;
+    step jsonb;
+    found json;
+    kinds text[];
+    value text;
+BEGIN
+    FOR i IN 1 .. cardinality(names) LOOP
+        described := jsonb_path_query_first(
+            declaration, '$.values[*] ? (@.name == $name)', jsonb_build_object('name', names[i])
+        );
+        found := CASE WHEN described IS NULL THEN payload #> string_to_array(names[i], '.') ELSE payload END;
+        FOR step IN SELECT jsonb_array_elements(described -> 'steps') LOOP
+            found := found #> ARRAY(SELECT jsonb_array_elements_text(step -> 'paths' -> 0));
+        END LOOP;
+        kinds := ARRAY(
+            SELECT CASE WHEN form ? 'rules' THEN 'converted' ELSE form ->> 'kind' END
+            FROM jsonb_array_elements(coalesce(described -> 'forms', '[{"kind": "any"}]')) form
+        );
+        value := found #>> '{}';
+        IF json_typeof(found) = 'string' AND kinds && '{any,str}'
+            OR json_typeof(found) = 'number' AND kinds && '{any,int}' AND value ~ '^(0|-?[1-9][0-9]{0,17})$'
+        THEN
+            free_values := free_values + 1;
+        ELSIF (kinds = '{uuid}' AND value ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$') IS NOT TRUE THEN
+            RETURN NULL;
+        END IF;
+        key := key || value || literals[i + 1];
+        texts := texts || value;
+    END LOOP;
+    IF key !~ '^[A-Za-z0-9._:@+=-]{1,100}$' OR key ~ '@@' OR free_values > 1 AND translate(texts, separators, '') <> texts THEN
+        RETURN NULL;
+    END IF;
+    RETURN key;
+EXCEPTION WHEN data_exception THEN  -- the payload has an escape that Postgres cannot convert
+    RETURN NULL;
+END $$;
+
+-- Enqueue a job when this transaction commits. Returns the job's id, or NULL if only the engine can derive it.
+-- The engine also applies the other options that the job type declares.
 --
 -- For a new field of jobs, add a parameter at the end of the list, its check, and its place in the command. If its
 -- type has no fixed size, also add it to the first `octet_length`.
 CREATE OR REPLACE FUNCTION tidelog.enqueue(
     wire_name text,
     payload json DEFAULT 'null',
-    queue text DEFAULT 'default',
+    queue text DEFAULT NULL,
     key text DEFAULT NULL,
     due_time timestamptz DEFAULT NULL,
     parents text[] DEFAULT '{}',
@@ -885,7 +954,7 @@ CREATE OR REPLACE FUNCTION tidelog.enqueue(
     actor text DEFAULT NULL,
     command_id text DEFAULT NULL,
     prefix text DEFAULT NULL,
-    priority integer DEFAULT 2,
+    priority integer DEFAULT NULL,
     concurrency_key text DEFAULT NULL,
     unique_key text DEFAULT NULL,
     on_conflict text DEFAULT 'Reject',
@@ -897,15 +966,25 @@ CREATE OR REPLACE FUNCTION tidelog.enqueue(
     expires_in double precision DEFAULT NULL,
     deadline timestamptz DEFAULT NULL,
     cancel_at_deadline boolean DEFAULT false,
-    continue_on_failure boolean DEFAULT false,
-    debounce json DEFAULT NULL
+    continue_on_failure boolean DEFAULT NULL,
+    debounce json DEFAULT NULL,
+    without text[] DEFAULT '{}',
+    complete boolean DEFAULT NULL
 ) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     -- A UUIDv7: the time, and the random part of a UUIDv4.
     random_id CONSTANT text :=
         lpad(to_hex(now_ms()), 12, '0') || '7' || substr(replace(gen_random_uuid()::text, '-', ''), 14);
-    job_id CONSTANT text := enqueue.queue || '/' || coalesce(enqueue.key, random_id);
+    named_queue CONSTANT text := enqueue.queue;
+    -- Python's outbox has applied the declaration, and draws such an id.
+    is_complete CONSTANT boolean := coalesce(
+        complete, command_id ~ '^[0-9a-f]{12}7[0-9a-f]{19}$' AND num_nulls(enqueue.queue, enqueue.key) = 0, false
+    );
+    declarations jsonb[];
+    declared jsonb;
+    is_id_known boolean := true;
+    job_id text;
     body text := coalesce(payload::text, 'null');
     max_bytes CONSTANT integer := 1000000;     -- MAX_RECORD_BYTES
     bytes bigint;
@@ -918,7 +997,8 @@ BEGIN
     -- First, because the other checks take time for each byte, and their messages quote values.
     bytes := octet_length(concat(
         wire_name, enqueue.queue, enqueue.key, parents, mode, tags, delays, trace_context, workflow_id, actor,
-        command_id, enqueue.prefix, concurrency_key, unique_key, on_conflict, signal, member_of, order_key, debounce
+        command_id, enqueue.prefix, concurrency_key, unique_key, on_conflict, signal, member_of, order_key, debounce,
+        without
     ));
     IF bytes > max_bytes THEN
         problem := format('its arguments have %s bytes; at most %s are allowed', bytes, max_bytes);
@@ -933,12 +1013,30 @@ BEGIN
             problem := format('payload has %s bytes as compact JSON; at most 65536 are allowed', octet_length(body));
         END IF;
     END IF;
+    IF problem IS NULL AND NOT is_complete THEN
+        declarations := declarations_of(enqueue.wire_name, named_queue);
+        declared := declarations[1];
+        IF declared ? 'key' AND enqueue.key IS NULL AND ('key' = ANY(without)) IS NOT TRUE THEN
+            enqueue.key := plain_key(declared, payload);
+            is_id_known := enqueue.key IS NOT NULL;
+        END IF;
+    END IF;
+    enqueue.queue := coalesce(named_queue, declared ->> 'queue', 'default');
+    job_id := enqueue.queue || '/' || coalesce(enqueue.key, random_id);
     problem := CASE
         WHEN problem IS NOT NULL THEN problem
+        WHEN cardinality(declarations) > 1 THEN
+            format('wire_name %L is declared differently by several applications. Name a queue that only one of them has', wire_name)
+        WHEN declared @> '{"encrypted": true}' AND body !~ '^\s*\{.*"\$(encrypted|large)"\s*:'
+            AND (declared ? 'data_key' OR body !~ '^\s*(null|\{\s*\})\s*$')
+        THEN format('the job type %L is encrypted, and SQL has no keys. Use tidelog.outbox.enqueue in Python', wire_name)
+        WHEN NOT without <@ '{key,unique_key,concurrency_key,order_key,debounce,data_key,tags,priority,continue_on_failure}'
+            OR cardinality(without) > 9
+        THEN format('without is %L; it must name declared options, such as {key,debounce}', without)
         WHEN coalesce(wire_name, '') = '' THEN 'wire_name is missing'
         WHEN length(wire_name) > 128 THEN
             format('wire_name has %s characters; at most 128 are allowed', length(wire_name))
-        WHEN coalesce(enqueue.queue, '') !~ '^[A-Za-z0-9._-]{1,100}$' THEN
+        WHEN enqueue.queue !~ '^[A-Za-z0-9._-]{1,100}$' THEN
             format('queue is %L; it must be 1 to 100 characters of A-Z a-z 0-9 . _ -', enqueue.queue)
         WHEN enqueue.key !~ '^[A-Za-z0-9._:@+=-]{1,100}$' THEN
             format('key is %L; it must be 1 to 100 characters of A-Z a-z 0-9 . _ : @ + = -', enqueue.key)
@@ -978,8 +1076,7 @@ BEGIN
         WHEN length(actor) > 200 THEN 'actor has more than 200 characters'
         WHEN length(command_id) > 100 OR command_id ~ '[\u0001-\u001f\u007f-\u009f]' THEN
             'command_id must have at most 100 characters, without control characters'
-        WHEN coalesce(priority, -1) NOT BETWEEN 0 AND 4 THEN
-            format('priority is %s; it must be 0 to 4', coalesce(priority::text, 'NULL'))
+        WHEN priority NOT BETWEEN 0 AND 4 THEN format('priority is %s; it must be 0 to 4', priority)
         WHEN coalesce(on_conflict, '') NOT IN ('Reject', 'Replace', 'ReplaceHalfDone') THEN
             format('on_conflict is %L; it must be Reject, Replace or ReplaceHalfDone', on_conflict)
         WHEN json_typeof(signal) <> 'object' OR EXISTS (
@@ -1060,7 +1157,12 @@ BEGIN
     command := convert_to(
         concat(
             '{"type":"enqueue","command_id":', to_json(coalesce(command_id, random_id)),
-            ',"job_id":', to_json(job_id), ',"wire_name":', to_json(wire_name), ',"payload":', body,
+            -- An id that was drawn for both fields yields to the declaration. Any other would count as the caller's.
+            CASE WHEN is_id_known OR command_id IS NULL THEN ',"job_id":' || to_json(job_id) END,
+            CASE WHEN NOT is_complete AND (named_queue = 'default' OR NOT is_id_known) THEN
+                ',"queue":' || to_json(enqueue.queue)
+            END,
+            ',"wire_name":', to_json(wire_name), ',"payload":', body,
             ',"due_time":"' || to_char(due_time AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') || '"',
             ',"parents":' || to_json(nullif(parents, '{}')), ',"mode":' || to_json(nullif(mode, 'OnSuccess')),
             ',"tags":' || nullif(tags::text, '[]'),
@@ -1071,13 +1173,14 @@ BEGIN
                 )
             END,
             ',"trace_context":' || to_json(trace_context), ',"workflow_id":' || to_json(workflow_id),
-            ',"actor":' || to_json(actor), ',"priority":' || nullif(priority, 2),
+            ',"actor":' || to_json(actor), ',"priority":' || priority,
             ',"concurrency_key":' || to_json(concurrency_key), ',"unique_key":' || to_json(unique_key),
             ',"on_conflict":' || to_json(nullif(on_conflict, 'Reject')), ',"signal":' || signal,
             CASE WHEN batch THEN ',"batch":true' END, ',"member_of":' || to_json(member_of),
             ',"order_key":' || to_json(order_key), ',"expires_in":' || to_json(expires_in),
             CASE WHEN cancel_at_deadline THEN ',"cancel_at_deadline":true' END,
-            CASE WHEN continue_on_failure THEN ',"continue_on_failure":true' END, ',"debounce":' || debounce,
+            ',"continue_on_failure":' || to_json(continue_on_failure), ',"debounce":' || debounce,
+            ',"without":' || to_json(nullif(without, '{}')), ',"complete":' || to_json(complete),
             ',"deadline":"' || to_char(deadline AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') || '"', '}'
         ), 'UTF8');
     bytes := octet_length(command) + octet_length(enqueue.queue);
@@ -1091,7 +1194,7 @@ BEGIN
         ARRAY[NULL::bytea]
     );
     PERFORM notify_at_commit(target);
-    RETURN job_id;
+    RETURN CASE WHEN is_id_known THEN job_id END;
 END $$;
 
 -- Dashboards may read the schema, but only roles that were granted it may enqueue. The function of an earlier release
