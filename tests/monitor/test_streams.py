@@ -111,6 +111,19 @@ async def test_streams_share_two_readers_and_miss_nothing(settings, access_file,
         assert len(readers) == 2
 
 
+@pytest.mark.parametrize(
+    ("query", "first"), [("", "enqueued"), ("?type=worker_left&type=enqueued", "worker_left")]
+)
+async def test_an_event_without_a_queue_is_sent_only_by_its_type(settings, access_file, query, first):
+    events = [{"type": "worker_left", "worker_id": "w"}, {"type": "enqueued", "queue": "q"}]
+    records = [NewRecord(settings.topics.transitions, 0, None, orjson.dumps(event)) for event in events]
+    async with open_log(settings) as log, served(settings, access_file.add_token("bot", "view", None)) as api:
+        await (await log.writer(uuid4().hex)).append(records, timeout=30)
+        async with api.stream("GET", EVENTS + query, headers={"Last-Event-ID": "0-0"}) as stream:
+            line = await anext(each async for each in stream.aiter_lines() if each.startswith("data: "))
+    assert orjson.loads(line.removeprefix("data: "))["type"] == first
+
+
 async def test_streams_beyond_the_limits_are_refused(settings, access_file, monkeypatch):
     monkeypatch.setattr("tidelog.monitor.streams.MAX_STREAMS", 3)
     monkeypatch.setattr("tidelog.monitor.streams.MAX_USER_STREAMS", 2)

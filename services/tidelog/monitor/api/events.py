@@ -102,8 +102,8 @@ class _Stream:
                 await (changed.wait() if self.positions == before else asyncio.sleep(0))
 
     def _is_wanted(self, event: Event) -> bool:
-        is_of_queue = event.queue is not None and self.queue in {None, event.queue}
-        return is_of_queue and (not self.types or event.type in self.types)
+        is_of_type = event.type in self.types if self.types else event.queue is not None
+        return is_of_type and self.queue in {None, event.queue}
 
     def _message(self, document: bytes | None) -> bytes:
         """An event with the position after it. Without an event, clients only remember the position."""

@@ -35,7 +35,7 @@ _READ_SECONDS: Final = 1.0
 
 
 class Event:
-    """A record of the log. `queue` is None if it is not an event."""
+    """A record of the log. `queue` is None if it is not an event of a queue."""
 
     __slots__ = ("_shown", "_text", "offset", "queue", "size", "type")
 
