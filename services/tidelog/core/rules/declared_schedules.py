@@ -60,6 +60,7 @@ def _review_schedule(decision: Decision, schedule: ScheduleEntry) -> WorkerId | 
     is_orphaned = _hand_over(state, schedule, [])
     if is_spoken_for and not schedule.paused:
         remove_undeclared(decision, schedule_id, schedule.application)
+        decision.warnings += (f"Removed the schedule {schedule_id}, which is no longer declared.",)
     others = (
         each for each, declared in state.roster.declared.items() if schedule_id in (declared.schedules or ())
     )
