@@ -23,6 +23,7 @@ PAGES: Final = {
     "/failures": "/bulk/",
     "/upcoming": None,
     "/queues": "/queues/",
+    "/job-types": "/job-types/",
     "/schedules": "/schedules/",
     "/workflows": "/workflows/",
     "/workers": "/workers/",
