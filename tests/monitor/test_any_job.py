@@ -18,7 +18,6 @@ from tests.projections.story import DAY, Story, batch_of, records_of
 
 from tidelog.admin.doctor.findings import Finding, Health
 from tidelog.cli.admin import initialise
-from tidelog.log.port import NewRecord
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.app import Access, monitor_app
 from tidelog.monitor.pages.job_list import FILTERS
@@ -450,14 +449,10 @@ async def test_a_session_has_four_live_pages_however_many_it_opens_at_once(
             await anext(tab)
 
 
-async def test_newcomers_see_what_to_do_next(browser: httpx.AsyncClient, settings: Settings) -> None:
+async def test_newcomers_see_what_to_do_next(projection, browser, settings):
     await initialise(settings)
     assert 'aria-current="step">Start a worker' in (await browser.get("/")).text
-    async with open_log(settings) as log:
-        producer = await log.producer()
-        claim = b'{"type": "claim", "queue": "mail", "worker_id": "w", "slots": 16}'
-        await producer.append([NewRecord(settings.topics.commands, 0, b"mail", claim)], timeout=10)
-        await producer.close()
+    await projection.apply(batch_of(Story().claim("mail", worker_id="w", slots=16)))
     assert 'aria-current="step">Enqueue a job' in (await browser.get("/")).text
     for page in ("/workers", "/workers/w"):  # although it has not run any job
         assert re.search(r'0 of 16.*<a href="/queues/mail">', (await browser.get(page)).text, re.DOTALL)

@@ -29,7 +29,7 @@ def begin(story, job_id):
     if story.claim("parents"):
         story.report("parents/done")
     story.enqueue(job_id, tags=["red"], parents=["parents/done"])
-    [leased] = story.claim()
+    leased = story.claim()[-1]
     note = {"name": "ship", "kind": "step", "age": 9, "error": "down"}
     story.do("record_step", job_id=job_id, worker_id="worker-1", attempt=1, name="pay", value=1, notes=[note])
     return leased
@@ -88,7 +88,7 @@ async def test_the_sweep_of_values_spares_a_partition_that_is_behind(projection,
     for each in (story, behind):
         await projection.apply(batch_of(each.take()))
     behind.enqueue("far/job")
-    [early] = behind.claim("far")
+    early = behind.claim("far")[-1]
     await emit(projection, early, older, newer)
     await projection.delete_old(START)
     assert [job_id for job_id, _ in await tables.tuples(VALUES)] == ["far/job", OTHER, JOB]
@@ -98,7 +98,7 @@ async def test_a_rebuild_deletes_lost_values_only_in_their_partition(projection,
     lost, mirror, whole = Story(), Story(), Story(1)
     for story in (lost, mirror):
         story.enqueue("far/job")
-    await emit(projection, *lost.claim("far"), kept := begin(whole, JOB))
+    await emit(projection, lost.claim("far")[-1], kept := begin(whole, JOB))
     await rebuild(await log_of(mirror, whole), TOPICS, projection)
     assert await tables.tuples(VALUES) == [(JOB, kept.sequence)]
 

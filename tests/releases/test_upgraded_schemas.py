@@ -96,7 +96,7 @@ async def test_an_upgrade_does_not_wait_for_the_users_of_unchanged_views_and_tri
 
 
 async def test_a_changed_view_is_replaced_below_the_view_of_a_user(new_dsn):
-    later = next_release(PROJECTION, "AS lease_expiry --", "AS lease_expiry, 1 AS added --")
+    later = next_release(PROJECTION, "[1] AS left_because\n", "[1] AS left_because, 1 AS added\n")
     async with Tables.of(new_dsn) as tables:
         await tables.rows("CREATE VIEW public.busy AS SELECT worker_id FROM workers WHERE leases > 0")
         await ensure_schema(tables.connection, later)
