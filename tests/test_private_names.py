@@ -52,7 +52,14 @@ PINNED = {
 """Each library with an upper bound, and how the modules begin that may use its private names."""
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_replace", "_typeshed"}
 """Members of named tuples, `os._exit`, `sys._current_frames` and the module of type checkers are public."""
-OURS = {"_applications", "_json_value", "_tidelog_copy", "_undoes_at_deadline", "_wait_ends"}
+OURS = {
+    "_applications",
+    "_is_roster_whole",
+    "_json_value",
+    "_tidelog_copy",
+    "_undoes_at_deadline",
+    "_wait_ends",
+}
 """Stored names, and attributes from `setattr` or `vars`, which the scan cannot tell from a patch."""
 COVERED: set[str] = set()
 

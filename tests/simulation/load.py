@@ -33,6 +33,7 @@ from tidelog.client.errors import (
 from tidelog.log.port import LogUnavailable
 from tidelog_events.commands import (
     Announce,
+    DeclareHandlers,
     DeclareLimits,
     DeclareSchedules,
     PublishRoster,
@@ -753,6 +754,7 @@ async def roll_out(actor):
     for worker in actor.rng.sample(workers, 2):  # the third one goes silent
         await announce(*worker, leaves=True)
     await insist(client.execute, PublishRoster())
+    await insist(client.execute, DeclareHandlers(policies_id="foreign", job_types=("rolled-out",)))
     await insist(client.execute, check_command(RetireApplication, queue=queue, application="app news"))
 
 

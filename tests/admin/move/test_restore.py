@@ -103,7 +103,7 @@ class Site:
 
 
 def summary(event: dict[str, Any]) -> tuple[str, str]:
-    return event["type"], event.get("job_id") or event["queue"]
+    return event["type"], event.get("job_id") or event.get("queue") or event["worker_id"]
 
 
 @pytest.fixture
