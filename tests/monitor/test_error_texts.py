@@ -67,8 +67,9 @@ async def fill(settings):
         await poll_members_until(lambda: bool(member.assignment), member)
         await member.commit({0: 1}, timeout=SECONDS, notes={0: f"try 1 of event 0-1 failed: {ERROR}"})
         await member.close()
+    streamed = [event for event in story.events if event.TYPE != "worker_joined"]
     return [job_id.partition("/")[2] for job_id in story.state.jobs if not job_id[2:].isdigit()], len(
-        story.events
+        streamed
     )
 
 
