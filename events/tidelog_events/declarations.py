@@ -90,7 +90,7 @@ class DeclaredDebounce(msgspec.Struct, frozen=True, gc=False):
     at_most_seconds: Annotated[Micros, seconds()]
 
 
-class JobTypeDeclaration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+class JobTypeDeclaration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, cache_hash=True):
     """A job type: the `queue` and the options of its jobs, and the `retry` policy of its handler.
 
     The keys and the texts of tags are templates, and `values` says where a payload has what they name.

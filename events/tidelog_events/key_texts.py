@@ -12,6 +12,7 @@ Keys are stored, and producers of several releases must agree on them. So no rel
 import json
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from hashlib import sha256
 from string import Formatter
 from typing import Final, NamedTuple
@@ -134,25 +135,27 @@ class KeyTemplate:
         """The rule of `_Split` for two values. Nearly all templates have no more, and this is far faster."""
         separator = self._literals[1]
         joined = f"{first}{separator}{second}"
-        if len(first) == len(second) == _UUID_CHARS and self._uuids_in_pair(first, second) == 2:
-            return True
         most, least_end = -1, None
-        for start in _ends_of(separator, joined):
-            end = start - len(separator)
-            if (uuids := self._uuids_in_pair(joined[:end], joined[start:])) > most:
+        for found in self._before_last.finditer(joined):
+            end = found.start()
+            if (uuids := self._uuids_in_pair(joined[:end], joined[end + len(separator) :])) > most:
                 most, least_end = uuids, end
         return least_end == len(first)
 
+    @cached_property
+    def _before_last(self) -> re.Pattern[str]:
+        """Matches before each separator after which the text is a possible last value."""
+        patterns = self._patterns[-1]
+        last = ".*" if patterns is None else "|".join(each.pattern for each in patterns)
+        return re.compile(rf"(?={re.escape(self._literals[-2])}(?:{last})\Z)", re.ASCII | re.DOTALL)
+
     def _uuids_in_pair(self, first: str, second: str) -> int:
-        """How many of two values are whole UUIDs, or -1 if one of them lacks its declared type."""
+        """How many of two values are whole UUIDs, or -1 if the first lacks its declared type."""
+        patterns = self._patterns[0]
+        if patterns is not None and not any(pattern.fullmatch(first) for pattern in patterns):
+            return -1
         uuids = 0
-        for text, patterns in ((second, self._patterns[1]), (first, self._patterns[0])):
-            if patterns is not None:
-                for pattern in patterns:
-                    if pattern.fullmatch(text):
-                        break
-                else:
-                    return -1
+        for text in (first, second):
             if len(text) == _UUID_CHARS and _UUID.match(text):
                 uuids += 1
         return uuids

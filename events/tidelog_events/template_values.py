@@ -47,6 +47,10 @@ class ValueKind(StrEnum):
     URL = "url"
 
 
+_VERBATIM: Final = (ValueKind.ANY, ValueKind.STR, ValueKind.INT, ValueKind.BOOL)
+"""The kinds that JSON has itself."""
+
+
 class StringRule(StrEnum):
     """How the worker changes a string as it reads it."""
 
@@ -126,7 +130,9 @@ class ValueReader:
 
     def __init__(self, value: TemplateValue) -> None:
         self._value = value
-        kinds = {form.kind for form in value.forms if not form.rules}
+        # In a union with a string, pydantic prefers a type such as a UUID, whose text may differ.
+        is_verbatim = all(form.kind in _VERBATIM and not form.rules for form in value.forms)
+        kinds = {form.kind for form in value.forms if is_verbatim}
         self._takes_strings = not kinds.isdisjoint((ValueKind.ANY, ValueKind.STR))
         self._takes_integers = not kinds.isdisjoint((ValueKind.ANY, ValueKind.INT))
 

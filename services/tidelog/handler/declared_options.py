@@ -61,11 +61,10 @@ class DeclaredOptions:
             reason = error.message if isinstance(error, InvalidCommand) else error
             raise DefinitionError(f"The options of {self._what} are wrong: {reason}.") from None
         names = dict.fromkeys(name for template in self._templates for name in template.names)
-        places = [ValuePlace(name, signature) for name in names]
-        self._needs_code = any(place.needs_code for place in places)
+        self._paths = {name: name.split(".") for name in names}
         self.declaration = JobTypeDeclaration(
             QueueName(given.get("queue", DEFAULT_QUEUE)),
-            values=tuple(place.value for place in places),
+            values=tuple(ValuePlace(name, signature).value for name in names),
             **declared,
         )
 
@@ -74,14 +73,10 @@ class DeclaredOptions:
         """Whether it has keys, tags or a debounce."""
         return bool(self._templates)
 
-    def of_encoded(self, payload: bytes) -> dict[str, Json]:
-        """The options for a payload that the signature has written. Raises `InvalidArguments`."""
-        return self.of(payload) if self._needs_code else self._options(payload)
-
     def of(self, payload: bytes) -> dict[str, Json]:
-        """The options for any payload. A template needs it to fit the hints. Raises `InvalidArguments`."""
-        if not self.declaration.values:
-            return self._options(payload)
+        """The options for a payload. A template needs it to fit the hints. Raises `InvalidArguments`."""
+        if not self._paths:
+            return self.of_arguments({})
         try:
             arguments = self._signature.decode_arguments(payload)
         except PayloadUndecodable as error:
@@ -90,22 +85,24 @@ class DeclaredOptions:
 
     def of_arguments(self, given: Mapping[str, object]) -> dict[str, Json]:
         """The options for decoded arguments. Raises `InvalidArguments`."""
-        return self._options(self.texts_of(given))
-
-    def texts_of(self, given: Mapping[str, object]) -> TextOf:
-        """The texts of the values in decoded arguments."""
-        arguments = {**self._defaults, **given}
-        return lambda name: text_at(arguments, name.split("."), name)
-
-    def _options(self, payload: bytes | TextOf) -> dict[str, Json]:
         if not self._templates:
             return self.constants
         try:
-            return declared_options(self._wire_name, self.declaration, payload)
+            return declared_options(self._wire_name, self.declaration, self.texts_of(given))
         except UnfitArgument as error:
             raise InvalidArguments(
                 f"The {error.option} of {self._what} needs {error.argument}, which {error.problem}."
             ) from None
+
+    def texts_of(self, given: Mapping[str, object]) -> TextOf:
+        """The texts of the values in decoded arguments."""
+        arguments = {**self._defaults, **given}
+
+        def text_of(name: str) -> str | None:
+            path = self._paths[name]
+            return text_at(arguments[path[0]], path[1:], name)
+
+        return text_of
 
     def _checked(self, given: TypeOptions) -> dict[str, Any]:
         """The options as fields of the declaration, once a job with all of them has proved to be valid."""

@@ -79,7 +79,7 @@ class JobType(Generic[JobP, R_co]):
             settings_of_process if of is None else of.store_settings,
             enqueue_hooks=None if of is None else of.enqueue_hooks,
             complete_payload=None if complete is payload else complete,
-            options=self.options.of_encoded(payload),
+            options=self.options.of(payload),
         )
 
     def request_for(self, payload: bytes) -> JobRequest:

@@ -145,6 +145,7 @@ class HandlerSignature:
         self.hints: Mapping[str, Any] = {each.name: hints.get(each.name, Any) for each in arguments}
         """The type hint of each argument."""
         self._signature = inspect.Signature(arguments)
+        self._positional = [each.name for each in arguments if each.kind is not each.KEYWORD_ONLY]
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
         self._if_secret = _MASKED if is_encrypted else NOT_ENCRYPTED
@@ -196,7 +197,7 @@ class HandlerSignature:
             TypeError: an argument is missing or unknown.
             InvalidArguments: an argument does not match its type hint, or would not arrive equal.
         """
-        given = self._bind(args, kwargs) if args else kwargs
+        given = self._named(args, kwargs) if args else kwargs
         if self._decodes:
             given = with_lists(dict(given))
         try:
@@ -359,6 +360,11 @@ class HandlerSignature:
 
     def _refusal(self, name: str, reason: str, path: str = "") -> InvalidArguments:
         return InvalidArguments(f"The argument {name + path!r} of {self._what} {reason}.")
+
+    def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Mapping[str, object]:
+        """As `_bind`, but faster, since it leaves missing and unknown arguments to the validation."""
+        named = dict(zip(self._positional, args, strict=False), **kwargs)
+        return named if len(named) == len(args) + len(kwargs) else self._bind(args, kwargs)
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Mapping[str, object]:
         """The arguments by name. Raises `TypeError`, for an unknown one before a missing one."""

@@ -55,16 +55,9 @@ def text_at(value: object, path: Sequence[str], name: str) -> str | None:
 
 
 class ValuePlace:
-    """Where payloads have the value that templates call `name`.
-
-    Attributes:
-        value: its description.
-        needs_code: whether the application's own code, such as a validator or a serializer, may make the
-            value differ from the one that the description finds.
-    """
+    """Where payloads have the value that templates call `name`. The attribute `value` describes that."""
 
     def __init__(self, name: str, signature: HandlerSignature) -> None:
-        self.needs_code = False
         self._name = name
         self._definitions = {
             node["ref"]: node for node in nodes_in(signature.schema) if type(node.get("ref")) is str
@@ -85,12 +78,6 @@ class ValuePlace:
         schema = node.schema
         kind = schema["type"]
         config = schema.get("config", node.config)
-        if kind.startswith(("function-", "json")) or not {"serialization", "post_init"}.isdisjoint(
-            _given(schema)
-        ):
-            self.needs_code = True
-        if schema.get("custom_init") or schema.get("validate_default") or config.get("validate_default"):
-            self.needs_code = True
         inner: list[Schema]
         if kind == "definition-ref":
             inner = [self._definitions.get(schema["schema_ref"], _ANY)]
@@ -122,11 +109,9 @@ class ValuePlace:
             )
             steps.append(self._with_default(step, schema.get("default", Parameter.empty), rest))
             nodes += self._alternatives(_Node(schema, owner.config))
-            if "default_factory" in schema or declared.get("serialization_exclude"):
-                self.needs_code = True
         if len(set(steps)) == 1:
             return steps[0], nodes
-        self.needs_code = True  # only pydantic knows which member of the union a payload is
+        # Only pydantic knows which member of the union a payload is, so no default applies.
         return ValueStep(tuple(dict.fromkeys(path for step in steps for path in step.paths)), field), nodes
 
     def _with_default(self, step: ValueStep, default: object, rest: list[str]) -> ValueStep:
@@ -136,7 +121,6 @@ class ValuePlace:
         try:
             text = text_at(default, rest, self._name)
         except UnfitArgument:
-            self.needs_code = True  # for its error
             return step
         return ValueStep(step.paths, step.unset_key, optional=True, default=text)
 
@@ -151,7 +135,6 @@ class ValuePlace:
         elif kind in ValueKind:
             yield ValueForm(ValueKind(kind))
         else:
-            self.needs_code = True
             yield from ANY_FORM
 
     def _choices(self, members: list[object]) -> Iterator[ValueForm]:
@@ -165,10 +148,6 @@ class ValuePlace:
                 yield from ANY_FORM
         for kind, choices in texts.items():
             yield ValueForm(kind, tuple(choices))
-
-
-def _given(schema: Schema) -> list[str]:
-    return [key for key, value in schema.items() if value]
 
 
 def _fields_of(schema: Schema) -> Mapping[str, Schema]:
