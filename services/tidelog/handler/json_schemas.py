@@ -1,18 +1,12 @@
 """The JSON Schemas of the arguments and the result of a job type, from its type hints."""
 
-from enum import Enum
-from inspect import Parameter
-from typing import Any, Final
+from typing import Any
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from tidelog.handler.hints import has_secret
 from tidelog.handler.signature import HandlerSignature
 from tidelog_events.bounds import MAX_SCHEMA_BYTES
 from tidelog_events.jsontext import NULL, JsonBytes, from_python
-
-_PUBLIC_DEFAULTS: Final = (type(None), bool, int, float, Enum)
-"""A string or an object may hold a credential from the environment, or differ between processes."""
 
 
 class WithAliases(GenerateJsonSchema):
@@ -40,14 +34,11 @@ class AsWorkersConvert(WithAliases):
 
 
 class _ForTheLog(WithAliases):
-    """Everybody who reads the log sees these schemas, so they have only defaults that cannot be secret."""
+    """Leaves out the defaults, which may come from the environment, and so be secret or differ by process."""
 
-    ignored_warning_kinds = {"skipped-choice", "non-serializable-default", "skipped-discriminator"}  # noqa: RUF012
-    shows_defaults = True
+    ignored_warning_kinds = {"skipped-choice", "skipped-discriminator"}  # noqa: RUF012
 
     def default_schema(self, schema: Any) -> JsonSchemaValue:
-        if self.shows_defaults and isinstance(schema.get("default", ...), _PUBLIC_DEFAULTS):
-            return super().default_schema(schema)
         return self.generate_inner(schema["schema"])
 
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002
@@ -60,18 +51,9 @@ class _ResultForTheLog(_ForTheLog, AsWorkersConvert):
 
 def arguments_schema(signature: HandlerSignature) -> JsonBytes:
     """The schema of a payload. It is null if the hints have none, or it is too large."""
-    generator = _ForTheLog()
-    generator.shows_defaults = not has_secret(signature.schema)
     try:
-        schema = generator.generate(signature.schema, "validation")
+        schema = _ForTheLog().generate(signature.schema, "validation")
         del schema["title"]
-        for parameter in signature.parameters:
-            argument = schema["properties"][parameter.name]
-            argument.pop("default", None)  # it is always null, and only marks the argument as optional
-            default = parameter.default
-            is_public = default is not Parameter.empty and isinstance(default, _PUBLIC_DEFAULTS)
-            if generator.shows_defaults and is_public:
-                argument["default"] = generator.encode_default(default)
         return _bounded(schema)
     except Exception:  # noqa: BLE001  the application's types make their own schemas, and jobs run without
         return NULL
@@ -82,7 +64,6 @@ def result_schema(signature: HandlerSignature, *, by_alias: bool) -> JsonBytes:
     if signature.result_hint is Any:
         return NULL
     generator = _ForTheLog() if by_alias else _ResultForTheLog()
-    generator.shows_defaults = False
     try:
         wrapper = generator.generate(signature.result_schema, "serialization")
         definitions = {"$defs": wrapper["$defs"]} if "$defs" in wrapper else {}

@@ -21,6 +21,7 @@ from pydantic import (
     PlainSerializer,
     SecretStr,
     StringConstraints,
+    create_model,
 )
 from pydantic.alias_generators import to_camel
 
@@ -34,6 +35,7 @@ from tidelog_events.wire import to_wire
 
 ID = UUID("0b8f6c1e-52a7-4d3b-9c11-7e2f4a6d8b90")
 TWO_PM = datetime(2026, 1, 31, 14, tzinfo=UTC)
+FOUR_PM_IN_ATHENS = datetime.fromisoformat("2026-01-31T16:00:00+02:00")
 
 
 class Plan(IntEnum):
@@ -86,6 +88,8 @@ def foreign_key(definition, value):
         (Literal["a", 1], "{value}", 1, 1, "1"),
         (UUID, "{value}", ID, str(ID).upper(), str(ID)),
         (UUID | int, "{value}", ID, ID.hex, str(ID)),
+        (UUID | str, "{value}", ID, str(ID).upper(), str(ID)),
+        (datetime | str, "{value}", FOUR_PM_IN_ATHENS, "2026-01-31T15:00:00+01:00", "2026-01-31T14:00:00Z"),
         (datetime, "{value}", TWO_PM, "2026-01-31T14:00:00.000Z", "2026-01-31T14:00:00Z"),
         (datetime, "{value}", TWO_PM, "2026-01-31T16:00:00+02:00", "2026-01-31T14:00:00Z"),
         (
@@ -169,11 +173,11 @@ class Login(BaseModel):
     password: SecretStr = "hunter2"
 
 
-def test_the_declaration_has_the_schemas_but_no_default_that_may_be_secret():
+def test_the_declaration_has_the_schemas_but_no_default_since_it_may_be_secret():
     app = App()
 
     @app.job("plain")
-    def plain(order: Order, copies: int = 2, token: str = "hunter2") -> list[Row]:
+    def plain(order: Order, pin: int = 4711, token: str = "hunter2") -> list[Row]:
         return []
 
     @app.job("secret", concurrency_key="{login.user}")
@@ -182,9 +186,22 @@ def test_the_declaration_has_the_schemas_but_no_default_that_may_be_secret():
 
     arguments = json.loads(announced(plain).arguments_schema)
     assert arguments["required"] == ["order"]
-    assert arguments["properties"]["copies"] == {"type": "integer", "default": 2}
+    assert arguments["properties"]["pin"] == {"type": "integer"}
     assert arguments["$defs"]["Order"]["required"] == ["shopId"]
     assert json.loads(announced(plain).result_schema)["$defs"]["Row"]["required"] == ["day"]
     assert not announced(secret).encrypted, "its workers could not read an envelope"
     assert b"password" in announced(secret).arguments_schema
     assert "hunter2" not in json.dumps([to_wire(announced(each)) for each in (plain, secret)])
+
+
+def test_a_default_that_differs_between_processes_does_not_change_the_declaration():
+    def declared_at(now: float):
+        since = create_model("Since", at=(float, now), span=(int, Field(default_factory=lambda: int(now))))
+
+        @App().job("work")
+        def work(since: since, until: float = now) -> since:
+            pass
+
+        return announced(work)
+
+    assert declared_at(1.5) == declared_at(2.5)
