@@ -5,6 +5,7 @@ The engine calls this too, so the result depends on nothing but the arguments.
 
 import re
 from collections.abc import Callable, Container
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, TypeAlias
 
@@ -59,6 +60,17 @@ def declared_options(
         texts = [(key, template.render(text_of)) for key, template in rules.tags]
         options["tags"] = [text if key is None else {key: text} for key, text in texts if text]
     return options
+
+
+def declared_key(
+    wire_name: str, declaration: JobTypeDeclaration, option: str, payload: bytes | TextOf
+) -> str | None:
+    """One key of a job, or that of its debounce. None if the type lacks it, or the payload gives none."""
+    rules = _rules_of(wire_name, declaration)
+    if (template := dict(rules.keys).get(option)) is not None:
+        with suppress(UnfitArgument):
+            return template.render(payload if callable(payload) else rules.texts_in(payload))
+    return None
 
 
 class _Template:

@@ -75,7 +75,7 @@ def test_records_of_one_key_become_one_run(options, ids) -> None:
         (b'{"tenant": "acme", "id": 7}', "is taken by a job of the type 'other'"),
     ],
 )
-def test_a_record_that_gives_no_keys_is_a_dead_letter_at_once_and_never_runs(value, cause) -> None:
+def test_a_record_that_gives_no_keys_is_a_dead_letter_at_once_and_never_runs(value, cause, caplog) -> None:
     app, _, shipped = shop(key="{order.id}", concurrency_key="{order.tenant}")
     app.job("other")(lambda: None)
     with SyncHarness(app) as h:
@@ -86,6 +86,8 @@ def test_a_record_that_gives_no_keys_is_a_dead_letter_at_once_and_never_runs(val
         [letter] = h.written("failed")
         assert letter.value == value
         assert cause in dict(letter.headers)["tidelog-cause"].decode()
+        assert "send the record again" in caplog.text
+        assert "tidelog requeue" not in caplog.text
         h.requeue(bad)
         h.run_due()
         assert (h.get(bad).state, shipped) == (JobState.QUARANTINED, [("acme", 2)])
@@ -99,6 +101,20 @@ def test_an_erasure_reaches_the_job_of_a_record_and_its_key_continues() -> None:
         assert h.erase("of-gone")
         h.run_due()
         assert (shipped, h.written("failed")) == ([("acme", 1)], [])
+
+
+def test_a_bad_record_keeps_its_turn_and_its_data_key_but_leaves_its_key_to_the_corrected_one() -> None:
+    options = {"key": "{order.tenant}", "order_key": "{order.tenant}", "data_key": "of-{order.tenant}"}
+    app, _, shipped = shop(Source("orders"), Encryption(Keys({"1": bytes(32)})), **options)
+    with SyncHarness(app) as h:
+        [bad] = h.produce("orders", {"tenant": "acme", "id": "one"})
+        [corrected] = h.produce("orders", {"tenant": "acme", "id": 1})
+        h.run_due()
+        assert (h.get(bad).state, h.get(corrected).state) == (JobState.QUARANTINED, JobState.AWAITING_PARENT)
+        assert h.get(bad).payload_value["value"]["id"] == "one"
+        assert h.erase("of-acme")
+        assert "$encrypted" in h.get(bad).payload_value
+    assert not shipped
 
 
 @pytest.mark.parametrize(

@@ -54,10 +54,11 @@ async def test_keys_run_in_order_and_beside_each_other_on_one_partition(shop: Sh
 async def test_records_get_the_declared_keys_and_no_record_stops_the_source(shop: Shop) -> None:
     seen = []
     source = Source(shop.orders, dead_letter_topic=shop.shipments)
+    shop.app = App(shop.settings.model_copy(update={"large_values": "postgres"}))
 
     @shop.job(source=source, key="{order.id}", unique_key="{order.cart}", concurrency_key="{order.tenant}")
     async def ship(order: dict[str, str]) -> None:
-        seen.append(order["id"])
+        seen.append(order["cart"])
 
     await shop.create(shop.orders)
     await shop.create(shop.shipments)
@@ -66,13 +67,14 @@ async def test_records_get_the_declared_keys_and_no_record_stops_the_source(shop
         await client.enqueue("other", queue=shop.name, key="taken", delay=3_600)
     await shop.start(quarantine_after=600.0)
     good = [("1", "a", "suspended"), ("2", "a", "acme"), ("1", "b", "acme"), ("gid://3", "c", "acme")]
+    good.append(("2", "e", "acme"))  # the first record with this id has created no job
     bad = [{"id": "taken", "cart": "d", "tenant": "acme"}, {"id": "4"}]
     records = [dict(zip(("id", "cart", "tenant"), each, strict=True)) for each in good]
     await shop.produce(*((None, value) for value in (*bad, *records)))
     assert sorted(await shop.values(2), key=len, reverse=True) == bad
-    await until(lambda: seen)
+    await until(lambda: len(seen) == 2)
     await shop.caught_up(shop.source)
-    assert (seen, len(await shop.jobs(5))) == (["gid://3"], 5)
+    assert (sorted(seen), len(await shop.jobs(6))) == (["c", "e"], 6)
 
 
 async def test_the_handler_reads_the_record_and_continues_its_trace(shop: Shop) -> None:

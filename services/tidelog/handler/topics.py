@@ -175,7 +175,9 @@ def arguments_of(stored: StoredRecord, source: Source, signature: HandlerSignatu
             "(64 KiB). No requeue can help: skip it"
         )
     if stored.unfit is not None:
-        raise RecordRefused(f"{stored.unfit}. Its job lacks the declared keys, so no requeue can help")
+        raise RecordRefused(
+            f"{stored.unfit}. Its job lacks the declared keys, so no requeue can help: send the record again"
+        )
     name, is_null = signature.parameters[0].name, bytes(stored.value) == NULL
     given: bytes | dict[str, object] | None
     if source.decode is not None and not is_null:

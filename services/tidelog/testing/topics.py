@@ -85,7 +85,7 @@ class VirtualTopics:
         """Returns the id of the record's job, or of the job that has its `unique_key`."""
         [command] = await source.enqueues_of([record])
         [reply] = await self._client.execute_enqueues([command])
-        if (unfit := source.after_refusal(record, command, reply)) is not None:
+        if (unfit := await source.after_refusal(record, command, reply)) is not None:
             [reply] = await self._client.execute_enqueues([command := unfit])
         return str(getattr(reply, "job_id", None) or command.job_id)
 

@@ -147,6 +147,11 @@ def payload_of(
     return JsonBytes(_ENCODER.encode(StoredRecord(position, too_large=_size(record), digest=digest)))
 
 
+def as_arguments(record: Record, name: str) -> bytes:
+    """The value of a record as the argument `name`, however large it is. Null if it is not JSON."""
+    return _stored_record(record, is_json=True).as_payload(name) or NULL
+
+
 def _stored_record(record: Record, *, is_json: bool) -> StoredRecord:
     topic, partition, offset, key, value, headers, timestamp = record
     stored_headers = tuple((name, _stored(text)) for name, text in headers)

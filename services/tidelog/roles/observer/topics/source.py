@@ -75,7 +75,7 @@ class SourceConsumer(TopicConsumer):
         self._replays = OperatorRequests(using.log, using.topics, self.observer_id, SourceReplay)
         self.metrics.records = {"enqueued": 0, "duplicate": 0}
         self._backlog = Backlog(postgres, job, source)
-        self._stored: dict[JobId | None, tuple[float, Enqueue]] = {}
+        self._stored: dict[tuple[int, int, JobId | None], tuple[float, Enqueue]] = {}
         """The enqueues that have no reply yet, with the time until which a retry may use their references."""
 
     async def prepare(self) -> str:
@@ -220,10 +220,10 @@ class SourceConsumer(TopicConsumer):
         """Count the replies, and enqueue the refused records as unfit. Returns the replies to these."""
         unfit = []
         for record, command, reply in zip(records, commands, replies, strict=True):
-            if (instead := jobs.after_refusal(record, command, reply)) is None:
+            if (instead := await jobs.after_refusal(record, command, reply)) is None:
                 self._count(command, reply)
             else:
-                unfit.append(await self._store(instead))
+                unfit.append(await self._store(record, instead))
         replies = await dispatcher.execute_all("enqueue", unfit, REPLY_SECONDS) if unfit else []
         for command, reply in zip(unfit, replies, strict=True):
             self._count(command, reply)
@@ -237,14 +237,15 @@ class SourceConsumer(TopicConsumer):
 
     async def _fitting(self, records: list[Record], room: SourceRoom, jobs: SourceJobs) -> list[Enqueue]:
         commands: list[Enqueue] = []
-        for command in await jobs.enqueues_of(records[: math.ceil(room.jobs)] if room.is_free else []):
+        records = records[: math.ceil(room.jobs)] if room.is_free else []
+        for record, command in zip(records, await jobs.enqueues_of(records), strict=True):
             if not room.is_free:
                 break
-            commands.append(await self._store(command))
+            commands.append(await self._store(record, command))
             room.take(1, len(commands[-1].payload))
         return commands
 
-    async def _store(self, command: Enqueue) -> Enqueue:
+    async def _store(self, record: Record, command: Enqueue) -> Enqueue:
         """Store a large payload, and reuse its reference for the retries of the enqueue.
 
         A new copy for each retry would fill the store, since the sweeper deletes nothing while no engine
@@ -252,10 +253,11 @@ class SourceConsumer(TopicConsumer):
         """
         if (values := self._using.codec.large) is None:
             return command
-        until, stored = self._stored.get(command.job_id, (0.0, command))
+        origin = record.partition, record.offset, command.job_id  # records may share a declared key
+        until, stored = self._stored.get(origin, (0.0, command))
         if (now := time.monotonic()) >= until:
             stored = await stored_command(self._using.codec, command)
-            self._stored[command.job_id] = now + values.settings.large_values_grace / 2, stored
+            self._stored[origin] = now + values.settings.large_values_grace / 2, stored
         return replace(command, payload=stored.payload)
 
 

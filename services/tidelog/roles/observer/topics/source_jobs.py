@@ -1,6 +1,6 @@
 """Turns the records of a source into enqueues. The harness does the same."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
@@ -15,12 +15,13 @@ from tidelog.handler.topics import RecordUndecodable, Source, arguments_of
 from tidelog.log.port import Record
 from tidelog.topics.groups import group_id
 from tidelog.topics.requests import SourceReplay
-from tidelog.topics.source_record import StoredRecord, payload_of
+from tidelog.topics.source_record import StoredRecord, as_arguments, payload_of
 from tidelog.values.codec import ValueCodec
 from tidelog_events.bounds import MAX_CONTROL_KEY_CHARS, MAX_PAYLOAD_BYTES, cut_text
 from tidelog_events.commands import Enqueue
+from tidelog_events.declared_options import declared_key
 from tidelog_events.identity import CommandId, JobId
-from tidelog_events.jsontext import JsonBytes
+from tidelog_events.jsontext import Json, JsonBytes
 from tidelog_events.replies import Reply, Result
 from tidelog_events.specs import traceparent_in
 
@@ -79,13 +80,15 @@ class SourceJobs:
         Raises:
             TidelogError: a data key is not available.
         """
-        plain = [self._plain_enqueue(record) for record in records]
+        return await self._encrypted([self._plain_enqueue(record) for record in records])
+
+    async def _encrypted(self, plain: list[_PlainEnqueue]) -> list[Enqueue]:
         if self._codec.cipher is None:
             return [each.command for each in plain]
         keys = await self._codec.cipher.keys_to_write(each.data_key for each in plain)
         return [self._codec.encrypt_command(each.command, keys[each.data_key]) for each in plain]
 
-    def after_refusal(self, record: Record, command: Enqueue, reply: Reply) -> Enqueue | None:
+    async def after_refusal(self, record: Record, command: Enqueue, reply: Reply) -> Enqueue | None:
         """The enqueue that sets a record aside if a job of another type has its declared key.
 
         A producer chooses that key, and must not be able to stop the source with it.
@@ -93,7 +96,8 @@ class SourceJobs:
         if reply.result is not Result.INVALID or command.job_id == self._job_id(record):
             return None
         reason = f"the engine has refused the record: {getattr(reply, 'message', reply.result)}"
-        return self._codec.encrypt_command(self._undeclared(record, self._payload(record, reason)))
+        [instead] = await self._encrypted([self._unfit(record, reason)])
+        return instead
 
     def _plain_enqueue(self, record: Record) -> _PlainEnqueue:
         command = self._undeclared(record, self._payload(record))
@@ -101,20 +105,38 @@ class SourceJobs:
             return _PlainEnqueue(command)
         stored = StoredRecord.parse(command.payload)
         assert stored is not None  # noqa: S101  it was just written
+        is_json = self._source.decode is None  # otherwise no template names an argument
         try:
-            return self._with_declared(command, stored)
+            arguments = arguments_of(stored, self._source, self._job.signature) if is_json else {}
+            return self._with_options(command, self._options.of_arguments(arguments))
         except RecordUndecodable as error:
             reason = str(error)
         except (InvalidArguments, InvalidCommand) as error:
             reason = f"{stored.position} gives no valid keys: {error}"
         except Exception as error:  # noqa: BLE001  validators are the application's
             reason = f"a validator has raised {type(error).__name__} for {stored.position}"
-        return _PlainEnqueue(replace(command, payload=self._payload(record, reason)))
+        return self._unfit(record, reason)
 
-    def _with_declared(self, command: Enqueue, stored: StoredRecord) -> _PlainEnqueue:
-        is_json = self._source.decode is None  # otherwise no template names an argument
-        arguments = arguments_of(stored, self._source, self._job.signature) if is_json else {}
-        options: dict[str, Any] = self._options.of_arguments(arguments)
+    def _unfit(self, record: Record, reason: str) -> _PlainEnqueue:
+        """The enqueue of a record that must not run.
+
+        As far as its JSON gives them, it has an order key, so that no later record overtakes it, and a data
+        key, so that an erasure reaches it. Other keys could displace a good record.
+        """
+        command = self._undeclared(record, self._payload(record, reason))
+        payload = as_arguments(record, self._job.signature.parameters[0].name)
+        options = {
+            name: declared_key(command.wire_name, self._options.declaration, name, payload)
+            for name in ("order_key", "data_key")
+        }
+        try:
+            return self._with_options(command, {name: key for name, key in options.items() if key})
+        except InvalidCommand:  # the name of a data key may be invalid
+            return _PlainEnqueue(command)
+
+    def _with_options(self, command: Enqueue, given: Mapping[str, Json]) -> _PlainEnqueue:
+        """Raises `InvalidCommand`."""
+        options: dict[str, Any] = dict(given)
         if (key := options.pop("key", None)) is not None:
             options["job_id"] = f"{self._job.queue}/{key}"
         if (data_key := options.pop("data_key", None)) is not None:

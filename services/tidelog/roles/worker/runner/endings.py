@@ -74,7 +74,7 @@ class Endings:
         returns = outcomes.returns_of(grant) - (_SUSPECT_RETURNS if grant.lost_leases else 0)
         waited = sum(map(outcomes.average_delay, range(returns)))
         if is_final or waited >= self._quarantine_after:
-            return _quarantined(grant, reason)
+            return _quarantined(grant, reason, is_final=is_final)
         return self.postponed(grant, reason, "If no other worker can run it, it will be quarantined.")
 
     def without_key(self, grant: Grant, error: ValueUnreadable | StoreUnavailable) -> Outcome:
@@ -196,14 +196,18 @@ class Endings:
         return outcomes.returned(grant, due=due, reason=reason)
 
 
-def _quarantined(grant: Grant, reason: str) -> Outcome:
+def _quarantined(grant: Grant, reason: str, *, is_final: bool) -> Outcome:
+    """A reason that `is_final` has its own advice, since no worker could run the job."""
+    advice = (
+        f" Deploy a worker that can run it, then run {suggest('requeue', grant.job_id)}. If the payload is "
+        "wrong, enqueue a corrected job instead."
+    )
     logger.error(
-        "Job %s (%s) is quarantined: %s. Deploy a worker that can run it, then run %s. If "
-        "the payload is wrong, enqueue a corrected job instead.",
+        "Job %s (%s) is quarantined: %s.%s",
         grant.job_id,
         grant.wire_name,
         escape(reason),
-        suggest("requeue", grant.job_id),
+        "" if is_final else advice,
         extra=job_fields(grant),
     )
     return outcomes.unroutable(grant, reason)
