@@ -35,6 +35,11 @@ def release(settings: Settings, types: dict, queue: str = "keyed") -> App:
 
     for name, options in types.items():
         app.job(name, queue=queue, **options)(work)
+
+    @app.job("notify", queue=queue, concurrency_key="{tenant}" if queue == "keyed-old" else None)
+    async def notify(order: str, tenant: str | None = None) -> None:
+        """Without a tenant, it has the key of its sender."""
+
     return app
 
 
@@ -61,6 +66,7 @@ def settings(running) -> Iterator[Settings]:
                 payload, old = {"tenant": tenant, "order": order}, {"queue": "keyed-old", "delay": LATER}
                 await client.enqueue("render", payload, key=f"{tenant}-{order}", **old)
                 await client.get(await client.enqueue("export", payload, order_key=tenant, **old))
+            await client.get(await client.enqueue("notify", {"order": "1"}, concurrency_key="acme", **old))
             stop.set()
             await working
 

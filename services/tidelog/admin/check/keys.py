@@ -19,7 +19,7 @@ from tidelog.admin.check.shapes import JobShape, UsedTemplate
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.topics.source_record import StoredRecord
 from tidelog_events.declarations import JobTypeDeclaration
-from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_options
+from tidelog_events.declared_options import TextOf, declared_key
 from tidelog_events.identity import ALL_QUEUES, OF_SOURCE, actor_of, is_generated
 from tidelog_events.key_texts import KeyTemplate, is_marked, parse_template
 from tidelog_events.template_values import UnfitArgument
@@ -27,7 +27,6 @@ from tidelog_events.transitions import Enqueued
 from tidelog_projections.read.payloads_in_use import LiveJob, SchedulePayload
 from tidelog_projections.tables.job_types import DeclaredJobType
 
-_ALL_OPTIONS: Final = frozenset({*KEY_OPTIONS, "debounce", "tags"})
 _HARM: Final = {
     "key": "a repeated enqueue would run again",
     "unique_key": "a second job would wait beside the first",
@@ -137,17 +136,20 @@ class KeyCheck:
             self._report.add(job, _REFUSED)
         for option in options:
             key, comparison = keys[option], self._comparisons[job.wire_name, option]
-            if key == _key(job.wire_name, new, option, text_of):
+            new_key = declared_key(job.wire_name, new, option, text_of)
+            if key == new_key:
                 comparison.agrees = True
                 group = comparison.kept
             elif old is not None and _template(old, option):
-                if key != _key(job.wire_name, old, option, payload):
+                if key != declared_key(job.wire_name, old, option, payload):
                     continue  # its sender has chosen it
                 comparison.differs = True
                 group = comparison.changed
             elif key == _plain_text(new, option, text_of):
                 comparison.agrees = True
                 group = comparison.marked
+            elif new_key is None:
+                continue  # the template gives it none, so it has inherited the key, or got it from its sender
             else:
                 group = comparison.unexplained
             if job.source != "log" or option == "key":
@@ -164,7 +166,7 @@ class KeyCheck:
             definition = self._definitions[wire_name]
             changes = [(comparison.changed, _changed(option)), (comparison.marked, _marked(option))]
             if not comparison.agrees:
-                changes.append((comparison.unexplained, _changed(option)))
+                changes.append((comparison.unexplained, _unexplained(option)))
             for keys, problem in changes:
                 _add(self._report, definition, list(keys.jobs.values()), len(keys.controlled), problem)
             kept, template = comparison.kept, _template(definition.job_type.options.declaration, option)
@@ -217,6 +219,14 @@ def _changed(option: str) -> Misfit:
     return Misfit(f"the declared `{option}` has changed, so {_HARM[option]}", REKEYED)
 
 
+def _unexplained(option: str) -> Misfit:
+    cause = (
+        f"no stored job has the `{option}` that is declared now. That is harmless if their senders still "
+        f"pass their own, and otherwise {_HARM[option]}"
+    )
+    return Misfit(cause, REKEYED)
+
+
 def _marked(option: str) -> Misfit:
     cause = f"other values give the same `{option}`, so this release adds a digest to it, and {_HARM[option]}"
     return Misfit(cause, REKEYED)
@@ -239,18 +249,11 @@ def _arguments(definition: AnyJobDefinition, payload: bytes) -> tuple[bytes, Tex
     return None
 
 
-def _key(wire_name: str, declaration: JobTypeDeclaration, option: str, payload: bytes | TextOf) -> object:
-    with suppress(UnfitArgument):
-        found = declared_options(wire_name, declaration, payload, without=_ALL_OPTIONS - {option}).get(option)
-        return found["key"] if isinstance(found, dict) else found
-    return None
-
-
 def _is_refused(wire_name: str, declaration: JobTypeDeclaration, text_of: TextOf) -> bool:
     """Whether the values of the data key exist, and still give none."""
     if _plain_text(declaration, "data_key", text_of) is None:
         return False
-    return _key(wire_name, declaration, "data_key", text_of) is None
+    return declared_key(wire_name, declaration, "data_key", text_of) is None
 
 
 def _plain_text(declaration: JobTypeDeclaration, option: str, text_of: TextOf) -> str | None:
