@@ -135,6 +135,23 @@ def test_a_handler_resolves_a_new_job_in_its_own_application_beside_a_producer(a
         assert h.run_due() == 2
 
 
+def test_the_joins_of_a_job_by_name_get_its_declared_priority(app):
+    workflow = Workflow("order")
+    parts = [workflow.add(f"part-{number}", "report", queue="webhooks") for number in range(17)]
+    workflow.add("webhook", "send-webhook", PAYLOAD, queue="webhooks", after=parts, order_key=False)
+    workflow.add("summary", "report", queue="webhooks", after=parts)
+    with SyncHarness(app) as h:
+        h.start_workflow(workflow)
+        assert [job.priority for job in h.jobs(wire_name="tidelog.join")] == [3, 3]
+
+
+def test_a_pickled_job_by_name_gets_its_options_from_a_producer_that_lacks_its_type(app):
+    producer = App()
+    with SyncHarness(app, producer) as h:
+        job_id = producer.sync_client().enqueue(pickle.loads(pickle.dumps(by_name())))  # noqa: S301
+        assert options_of(h.job(job_id)) == DECLARED
+
+
 def test_a_declared_tag_comes_before_that_of_a_hook(app):
     app.on_enqueue(lambda: {"tenant": "other", "request": "r1"})
     with SyncHarness(app, raise_failures=True) as h:

@@ -7,7 +7,7 @@ from typing import NamedTuple, Unpack
 from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_options import WorkflowJobOptions
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, refuse_declared_debounce
+from tidelog.client.building.newjob import NewJob, refuse_declared_debounce, with_priority
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.states import DependencyMode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
@@ -119,6 +119,24 @@ class Workflow:
                 f"the workflow {self.id} has no job {name!r} yet; add it before the jobs that wait for it"
             )
         return self._job_ids[name]
+
+
+def with_urgent_joins(jobs: Sequence[NewJob]) -> list[NewJob]:
+    """Give each join the highest priority among the jobs that wait for it.
+
+    `Workflow.add` cannot know the declared priority of a job that it gets by name.
+    """
+    priorities: dict[str, int] = {}
+    backwards = []
+    for given in reversed(jobs):
+        job = given
+        if job.wire_name == JOIN_WIRE_NAME and job.job_id in priorities:
+            job = with_priority(job, priorities[job.job_id])
+        priority = job.command().priority
+        for parent in job.parents:
+            priorities[parent] = max(priority, priorities.get(parent, priority))
+        backwards.append(job)
+    return backwards[::-1]
 
 
 class _Restarted(NamedTuple):
