@@ -163,9 +163,9 @@ def _catalog_of(job: JobRequest | NewJob | str) -> Catalog:
     """The application of a job, if the caller has named none. Raises `InvalidCommand` if none is known."""
     if not isinstance(job, str) and job.enqueue_hooks is not None:
         return Catalog(job.encryption, job.store_settings, list(job.enqueue_hooks))
-    if (catalog := catalog_of_running_job() or _catalog_of_project()) is not None:
-        return catalog
     wire_name = job if isinstance(job, str) else job.wire_name
+    if (catalog := catalog_of_running_job() or _catalog_of_project(wire_name)) is not None:
+        return catalog
     raise InvalidCommand(
         "app",
         f"the outbox does not know the application of the job {wire_name!r}, so the job could lose its "
@@ -173,15 +173,18 @@ def _catalog_of(job: JobRequest | NewJob | str) -> Catalog:
     )
 
 
-def _catalog_of_project() -> Catalog | None:
-    """The application that a Django project names, or the only one in its modules of jobs and tasks."""
+def _catalog_of_project(wire_name: str) -> Catalog | None:
+    """The application that a Django project names, or the only one in its modules of jobs and tasks.
+
+    None if the job type belongs to another one, whose queue and encryption the job would lose.
+    """
     from tidelog.settings import current_project  # pydantic takes long to import
 
     if (project := current_project()) is None:
         return None
     project.import_jobs()
     catalogs = cast("list[Catalog]", project.catalogs())  # settings are in a lower layer
-    return catalogs[0] if len(catalogs) == 1 else None
+    return catalogs[0] if len(catalogs) == 1 and not catalogs[0].is_foreign(wire_name) else None
 
 
 def _write(

@@ -115,8 +115,12 @@ print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_arg
 
 @pytest.mark.parametrize(
     "tasks",
-    ["", "from tidelog import App\nfrom orders.background import app\nother = App()"],
-    ids=["none in the project", "several in the project"],
+    [
+        "",
+        "from tidelog import App\nfrom orders.background import app\nother = App()",
+        "from tidelog.django import app",
+    ],
+    ids=["none in the project", "several in the project", "another in the project"],
 )
 def test_the_outbox_refuses_to_guess_the_application_of_a_project(tmp_path, tasks):
     project = project_with(tmp_path)

@@ -23,6 +23,8 @@ class Declaration(Protocol):
 
 standalone_types: Final[WeakValueDictionary[str, Declaration]] = WeakValueDictionary()
 """The job types that this process has declared without an application."""
+_known_types: Final[WeakValueDictionary[str, Declaration]] = WeakValueDictionary()
+"""The job types that the applications of this process know."""
 
 
 @dataclass(eq=False)
@@ -33,6 +35,15 @@ class Catalog:
     store_settings: StoreSettings = settings_of_process
     enqueue_hooks: list[EnqueueHook] = field(default_factory=list)
     job_types: dict[str, Declaration] = field(default_factory=dict)
+
+    def add(self, declaration: Declaration) -> bool:
+        """Let a wire name mean a declaration. Returns False if it already means another one."""
+        _known_types[declaration.wire_name] = declaration
+        return self.job_types.setdefault(declaration.wire_name, declaration) is declaration
+
+    def is_foreign(self, wire_name: str) -> bool:
+        """Whether this application lacks a job type that another one in the process knows."""
+        return wire_name not in self.job_types and wire_name in _known_types
 
     def find(self, wire_name: str) -> Declaration | None:
         """The declaration that a wire name means. None if the process has only the name.
