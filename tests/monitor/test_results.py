@@ -2,6 +2,7 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 from tests.monitor.conftest import Site
 
@@ -30,3 +31,14 @@ def test_a_request_waits_for_a_result_within_the_rights_of_its_token(site: Site)
     assert (read.json()["state"], read.json()["output"]) == ("Succeeded", "hello ann")
     assert (viewed.json()["state"], viewed.json()["output"]) == ("Succeeded", None)
     assert refused.status_code == 401
+
+
+def test_the_result_of_a_job_that_has_ended_needs_no_room_among_the_streams(site: Site) -> None:
+    with site.api("await-many", "all") as api, ExitStack() as streams:
+        job_id = api.post("/api/v1/jobs", json={"wire_name": "greet", "payload": {"name": "bo"}}).json()[
+            "job_id"
+        ]
+        assert api.get(f"/api/v1/jobs/{job_id}?wait=50").json()["output"] == "hello bo"
+        while streams.enter_context(api.stream("GET", "/api/v1/events")).is_success:
+            pass
+        assert api.get(f"/api/v1/jobs/{job_id}?wait=50").json()["output"] == "hello bo"

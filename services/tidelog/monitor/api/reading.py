@@ -40,6 +40,7 @@ from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.wire import to_wire
 from tidelog_projections.projection import Projection
@@ -91,7 +92,7 @@ async def job(
         return job_view(await tables.diagnose(job_id, with_steps=False))
 
     view = await _found(request, job_id, read_view)
-    if wait:
+    if wait and not JobState(str(view["state"])).is_terminal:
         await long_poll(request, _wait_for_end(request, job_id, wait))
         view = await _found(request, job_id, read_view)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
