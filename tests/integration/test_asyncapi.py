@@ -21,9 +21,12 @@ from tests.providers.waiting import wait_until
 
 from tidelog import App
 from tidelog.admin.asyncapi import asyncapi
+from tidelog.encryption import Encryption, Keys
 from tidelog.log.topics import Topics
+from tidelog.values.envelope import Key, Place
 
 SHIPPED = Path(__file__).parents[2] / "docs/schemas/asyncapi.json"
+KEY = Key("k1", bytes(32))
 
 SHOP = '''\
 import os
@@ -194,6 +197,15 @@ def example(document: Json, schema: Json) -> object:
     return "2030-01-02T03:04:05Z" if schema.get("format") == "date-time" else "text"
 
 
+def test_an_enqueue_of_an_encrypted_type_needs_an_envelope() -> None:
+    work = App(encryption=Encryption(Keys({"k1": bytes(32)}))).job("work")(lambda card: card)
+    document = asyncapi(Topics(), [work], is_encrypted=True)
+    envelope = json.loads(KEY.encrypt(b'{"card":"4111"}', Place("payload", "default", "work")))
+    command = {"type": "enqueue", "wire_name": "work"}
+    assert matches(document, "commands", command | {"payload": envelope}) == ["enqueue.work"]
+    assert matches(document, "commands", command | {"payload": {"card": "4111"}}) == []
+
+
 def test_the_shipped_document_is_up_to_date(tmp_path: Path) -> None:
     printed = tidelog(Installation(tmp_path), "asyncapi").stdout
     assert printed == SHIPPED.read_text(encoding="utf-8"), "run `make schemas`"
@@ -351,7 +363,10 @@ def test_a_producer_needs_only_the_document_and_all_records_match_it(
                 command = example(document, message["payload"])
                 key = example(document, message["bindings"]["kafka"]["key"])
                 job_ids[command["wire_name"]] = command["job_id"] = f"{key}/1"
-                command |= {"complete": True} if encrypts else {}  # this producer has no keys
+                if encrypts and "payload" in command:
+                    plain = example(document, {"$ref": name.replace("enqueue.", "payload.", 1)})
+                    place = Place("payload", key, command["wire_name"])
+                    command["payload"] = json.loads(KEY.encrypt(json.dumps(plain).encode(), place))
                 producer.produce(channels["commands"]["address"], json.dumps(command), key)
         refused = {"type": "enqueue", "wire_name": "other", "parents": ["default/none"]}
         producer.produce(channels["commands"]["address"], json.dumps(refused), "default")

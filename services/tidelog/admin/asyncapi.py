@@ -41,7 +41,7 @@ _REPLIES: Final = "Replies to commands that have a `reply_to`, which is the key.
 _REJECTS: Final = "Commands that were refused and have no usable `reply_to`, with their key and their bytes."
 _STRING: Final[Schema] = {"type": "string"}
 _ENVELOPE: Final[Schema] = {
-    "description": "An encrypted value. An enqueue must send its payload in this form.",
+    "description": "An encrypted value. In an enqueue, its plain text has the schema `payload.<job type>`.",
     "type": "object",
     "properties": {
         "$encrypted": {"const": 1},
@@ -66,7 +66,7 @@ _WITH_SCHEMAS: Final = {
 def asyncapi(
     topics: Topics, jobs: Sequence[_Job] = (), *, title: str = "Tidelog", is_encrypted: bool = False
 ) -> Schema:
-    """The document, in AsyncAPI 3.0. With `is_encrypted`, payloads and outputs may be envelopes."""
+    """The document, in AsyncAPI 3.0. With `is_encrypted`, the payloads of handlers must be envelopes."""
     schemas: dict[str, Schema] = {"Envelope": _ENVELOPE} if is_encrypted else {}
     for topic, document in (
         ("commands", command_schema()),
@@ -149,7 +149,10 @@ def _event(kind: str, payload: Schema) -> Schema:
 def _enqueue_fields(job: _Job, arguments: Schema, *, is_encrypted: bool) -> Schema:
     """The fields of the command that creates a job of this type in its declared queue."""
     own = _identity(job)
-    own["properties"]["payload"] = _value(f"payload.{_name(job)}", is_encrypted)
+    if is_encrypted and not isinstance(job, JobType):  # only its handler makes a type encrypted
+        own["properties"]["payload"] = _ref("Envelope")
+    else:
+        own["properties"]["payload"] = _value(f"payload.{_name(job)}", is_encrypted)
     if "required" in arguments:
         own["required"].append("payload")
     return own
