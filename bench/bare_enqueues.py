@@ -20,6 +20,7 @@ from bench.figures import MeasureFailed
 from tidelog import App
 from tidelog.client.building.newjob import NewJob
 from tidelog.handler.type_declaration import declaration_of
+from tidelog.log.command_headers import DECLARED
 from tidelog.log.port import Isolation, NewRecord, TopicPartition
 from tidelog.roles.engine import ProcessorSettings
 from tidelog.runtime.engine_role import tune_collector
@@ -90,7 +91,8 @@ async def _seconds(cluster: Cluster, wire_name: str, command: Callable[[str, int
     house.clock = wall_clock  # type: ignore[assignment]
     events = TopicPartition(house.topics.transitions, 0)
     commands = [command(wire_name, order) for order in range(_JOBS)]
-    records = [NewRecord(house.topics.commands, 0, b"billing", each) for each in commands]
+    headers = (DECLARED,) if command is _complete else ()
+    records = [NewRecord(house.topics.commands, 0, b"billing", each, headers) for each in commands]
     with TemporaryDirectory() as folder:
         house.store = Path(folder)
         async with house.running():

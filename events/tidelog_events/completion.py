@@ -100,7 +100,7 @@ def completed(
     skipped = _overridden(command)
     if isinstance(command, PutSchedule):
         _check_schedulable(declaration, skipped)
-    if _is_opaque(command.payload):
+    if is_opaque(command.payload):
         _check_opaque(command, declaration, skipped)
         skipped |= _ALL_TEMPLATES
     try:
@@ -191,7 +191,8 @@ def _wrapper_of(payload: bytes) -> dict[str, Json] | None:
     return fields if isinstance(fields, dict) and ("$encrypted" in fields or "$large" in fields) else None
 
 
-def _is_opaque(payload: bytes) -> bool:
+def is_opaque(payload: bytes) -> bool:
+    """Whether a payload is encrypted, or the reference to a large value."""
     return _wrapper_of(payload) is not None
 
 
@@ -202,6 +203,12 @@ def is_exposed(payload: bytes, declaration: JobTypeDeclaration) -> bool:
     if payload in _NO_ARGUMENTS:
         return declaration.data_key is not None
     return (wrapper := _wrapper_of(payload)) is None or wrapper.get("key") is None
+
+
+def is_exposed_in(declarations: Declarations, queue: str | None, payload: bytes) -> bool:
+    """Whether `is_exposed` holds for each declaration that may apply to a job in this queue."""
+    candidates = [each for each in declarations.values() if each.queue == queue] or declarations.values()
+    return bool(candidates) and all(is_exposed(payload, each) for each in candidates)
 
 
 def _check_opaque(command: TypedCommand, declaration: JobTypeDeclaration, skipped: set[str]) -> None:
@@ -269,7 +276,7 @@ def _check_arguments(payload: JsonBytes, declaration: JobTypeDeclaration) -> Non
     arguments = {} if payload == NULL else loads(payload)
     if not isinstance(arguments, dict):
         raise InvalidValue("must be an object with the arguments of the job by name", ".payload")
-    if arguments.keys() == parameters.known or _is_opaque(payload):
+    if arguments.keys() == parameters.known or is_opaque(payload):
         return
     for name in arguments:
         if name not in parameters.known and not name.startswith("$"):  # such members are Tidelog's

@@ -9,22 +9,24 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Unpack, cast, overload
 
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.enqueue_hooks import tags_from
 from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import JobRequest, request_of
-from tidelog.client.building.newjob import NewJob, declared_job, new_job, with_store
+from tidelog.client.building.newjob import NewJob, declared_job, new_job, with_same_id, with_store
 from tidelog.client.invalid import InvalidCommand
+from tidelog.client.sending.declaring import as_declared_by, may_need_keys
 from tidelog.client.sending.encoding import encrypted_for_outbox, stored_for_outbox
 from tidelog.encryption import Encryption
 from tidelog.handler.context import catalog_of_running_job
+from tidelog.log.command_headers import DECLARED, Header, split_command
 from tidelog.values.codec import payload_reference
 from tidelog.values.reference import Reference
-from tidelog_events.identity import is_generated
-from tidelog_events.jsontext import dumps
-from tidelog_events.wire import to_wire
+from tidelog_events.declarations import JobTypeDeclaration
+from tidelog_events.jsontext import Json, dumps, loads
+from tidelog_events.wire import decode, to_wire
 from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_postgres.unrecorded import unrecorded
 from tidelog_projections.tables.large_values import INSERT
@@ -37,21 +39,31 @@ _MAY_STORE: Final = (
     "SELECT 1 FROM pg_class WHERE relnamespace = to_regnamespace('tidelog') AND relname = 'large_values'"
     " AND has_table_privilege(oid, 'INSERT')"
 )
+_SET: Final = "set_config('tidelog.outbox', CAST({} AS text), true) AS setting"
 _TYPES: Final = {
     "payload": "json",
     "due_time": "timestamptz",
     "deadline": "timestamptz",
     "expires_in": "double precision",
     "parents": "text[]",
-    "without": "text[]",
     "tags": "json",
     "delays": "double precision[]",
 }
 _TYPES_BY_VALUE: Final = {str: "text", int: "integer", bool: "boolean", dict: "json"}
 """The types of all other parameters of `tidelog.enqueue` in SQL."""
 
+_ANY: Final[Json] = {}
+_ENCRYPTED: Final[Json] = {"encrypted": True}
+
 recorders: Final[list[Callable[[Any, NewJob], None]]] = []
 """The callbacks of the open test harnesses that record jobs. The last one takes the place of Postgres."""
+
+
+class _SqlCall(NamedTuple):
+    """How to call `tidelog.enqueue`. It returns the declarations instead, if one contains what it `asks`."""
+
+    prefix: str | None
+    asks: Json = None
 
 
 class AnyApp(Protocol):
@@ -152,11 +164,16 @@ def enqueue(
         request_of(job, payload)  # explains what else was passed
     catalog = _catalog_of(job) if app is None else app.registry.catalog
     if isinstance(job, NewJob):
-        new = declared_job(new_job(job, payload, options), catalog).with_final_id()
+        new = declared_job(new_job(job, payload, options), catalog)
     else:
         new = new_job(with_store(catalog.request(job, payload), catalog.store_settings), None, options)
     new = new.tagged(tags_from(catalog.enqueue_hooks))
-    return _write(connection, new, prefix, encryption or catalog.encryption or new.encryption)
+    encryption = encryption or catalog.encryption or new.encryption
+    if new.bare is not None:
+        return _ask_and_write(connection, new, prefix, encryption, _ANY, has_final_id=isinstance(job, NewJob))
+    if encryption is None and may_need_keys(new, catalog.handled):
+        return _ask_and_write(connection, new, prefix, None, _ENCRYPTED, has_final_id=True)
+    return _write(connection, new, _SqlCall(prefix), encryption)
 
 
 def _catalog_of(job: JobRequest | NewJob | str) -> Catalog:
@@ -187,89 +204,106 @@ def _catalog_of_project(wire_name: str) -> Catalog | None:
     return catalogs[0] if len(catalogs) == 1 and not catalogs[0].is_foreign(wire_name) else None
 
 
-def _write(
-    connection: Any, new: NewJob, prefix: str | None, encryption: Encryption | None = None
+def _ask_and_write(
+    connection: Any,
+    job: NewJob,
+    prefix: str | None,
+    encryption: Encryption | None,
+    asks: Json,
+    *,
+    has_final_id: bool,
 ) -> str | Awaitable[str]:
-    """Encrypt a job, store its large payload, and write it. Returns its id, or an awaitable of the id."""
+    """Write a job of another application. If the database knows its type, that takes a second statement."""
+
+    def write_as_declared(answer: str) -> str | Awaitable[str]:
+        fields: Any = loads(answer.encode())
+        declarations = {owner: decode(JobTypeDeclaration, dumps(each)) for owner, each in fields.items()}
+        declared = as_declared_by(declarations, job, has_keys=encryption is not None, is_awaited=False)
+        return _write(
+            connection,
+            with_same_id(job, declared) if has_final_id else declared,
+            _SqlCall(prefix),
+            encryption,
+        )
+
+    async def finish(asking: Awaitable[str]) -> str:
+        answer = await asking
+        return answer if answer == job.job_id else await cast("Awaitable[str]", write_as_declared(answer))
+
+    first = job.with_bare(job.bare._replace(provisional=())) if has_final_id and job.bare is not None else job
+    answer = _write(connection, first, _SqlCall(prefix, asks), encryption)
+    if not isinstance(answer, str):
+        return finish(answer)
+    return answer if answer == job.job_id else write_as_declared(answer)
+
+
+def _write(
+    connection: Any, new: NewJob, call: _SqlCall, encryption: Encryption | None = None
+) -> str | Awaitable[str]:
+    """Encrypt a job, store its large payload, and write it. Returns what SQL returns, perhaps later."""
     if not new.is_encrypted and (encryption is not None or new.needs_encryption):
         if _is_async(connection) and encryption is not None and new.data_key is not None:
-            return _enqueue_after(partial(encrypted_for_outbox, encryption, new), connection, prefix)
+            return _enqueue_after(partial(encrypted_for_outbox, encryption, new), connection, call)
         new = encrypted_for_outbox(encryption, new)
     if recorders:
         return _record(connection, new)
     if new.needs_store and (settings := new.store_settings()) is not None:
-        if prefix not in (None, settings.prefix):
-            raise ValueError(f"a large payload for {prefix!r} needs that TIDELOG_PREFIX and its store")
-        prefix = settings.prefix  # no other installation would find the value
+        if call.prefix not in (None, settings.prefix):
+            raise ValueError(f"a large payload for {call.prefix!r} needs that TIDELOG_PREFIX and its store")
+        call = call._replace(prefix=settings.prefix)  # no other installation would find the value
         if _is_async(connection):
-            return _enqueue_large(connection, new, settings)
+            return _enqueue_large(connection, new, settings, call)
         if _is_in_store(connection, settings) and _execute(connection, _MAY_STORE, {}) == 1:
             new, arguments = _with_reference(new)
             _execute(connection, INSERT, arguments)
         else:
             new = stored_for_outbox(settings, new)
-    if _is_left_to_sql(new):
-        return _enqueue_bare(connection, new, prefix)
-    execution = _execute(connection, *_statement(new, prefix))
+    if call.asks is not None:
+        return _fetch(connection, *_statement(new, call))
+    execution = _execute(connection, *_statement(new, call))
     return _finish(execution, new.job_id) if _is_async(connection) else new.job_id
 
 
-def _is_left_to_sql(job: NewJob) -> bool:
-    """Whether the application lacks the job's type, and the database and the engine can read its payload."""
-    return job.bare is not None and not job.is_encrypted and Reference.parse(job.command().payload) is None
-
-
-def _enqueue_bare(connection: Any, job: NewJob, prefix: str | None) -> str | Awaitable[str]:
-    """Let the declaration that workers have announced choose the job's id."""
-    call = _for_driver(connection, *_statement(job, prefix))
+def _fetch(connection: Any, template: str, arguments: Mapping[str, object]) -> str | Awaitable[str]:
+    """As `_execute`, but it returns the statement's only value."""
+    query = _for_driver(connection, template, arguments)
 
     async def fetch() -> str:
         if (flushing := _autoflush(connection)) is not None:
             await flushing
         with unrecorded():
             if hasattr(connection, "fetchval"):  # asyncpg
-                return _known_id(job, await connection.fetchval(*call))
-            result = await connection.execute(*call)
-            return _known_id(
-                job,
-                _only_value(await result.fetchone()) if hasattr(connection, "cursor") else result.scalar(),
-            )
+                return _only_value(await connection.fetchrow(*query))
+            result = await connection.execute(*query)
+            return _only_value(await result.fetchone() if hasattr(connection, "cursor") else result.one())
 
     if _is_async(connection):
         return fetch()
     _autoflush(connection)
     with unrecorded():
         if not hasattr(connection, "cursor"):  # SQLAlchemy
-            return _known_id(job, connection.execute(*call).scalar())
+            return _only_value(connection.execute(*query).one())
         with connection.cursor() as cursor:
-            cursor.execute(*call)
-            return _known_id(job, _only_value(cursor.fetchone()))
+            cursor.execute(*query)
+            return _only_value(cursor.fetchone())
 
 
-def _only_value(row: Any) -> Any:
-    """A connection of psycopg may make its rows as dicts."""
+def _only_value(row: Any) -> str:
+    """A connection of psycopg may make its rows as dicts, or as scalars."""
+    if isinstance(row, str):
+        return row
     [value] = row.values() if isinstance(row, Mapping) else row
-    return value
+    return str(value)
 
 
-def _known_id(job: NewJob, job_id: str | None) -> str:
-    if job_id is None:
-        raise InvalidCommand(
-            "key",
-            f"the job type {job.wire_name!r} declares a key that the database cannot derive from these "
-            "arguments. Roll back, and add the type to App(job_types=[...])",
-        )
-    return job_id
-
-
-async def _enqueue_large(connection: AsyncConnection, job: NewJob, settings: Settings) -> str:
+async def _enqueue_large(connection: AsyncConnection, job: NewJob, settings: Settings, call: _SqlCall) -> str:
     done = _is_in_store(connection, settings) and await _execute(connection, _MAY_STORE, {})
     if done == "SELECT 1" or getattr(done, "rowcount", 0) == 1:
         job, arguments = _with_reference(job)
         await _execute(connection, INSERT, arguments)
     else:
         job = await asyncio.to_thread(stored_for_outbox, settings, job)
-    return await cast("Awaitable[str]", _write(connection, job, settings.prefix))
+    return await cast("Awaitable[str]", _write(connection, job, call))
 
 
 def _with_reference(job: NewJob) -> tuple[NewJob, dict[str, object]]:
@@ -368,11 +402,9 @@ def _is_async(connection: Any) -> bool:
     return hasattr(connection, "fetchval") or iscoroutinefunction(getattr(connection, "execute", None))
 
 
-async def _enqueue_after(
-    prepare: Callable[[], NewJob], connection: AsyncConnection, prefix: str | None
-) -> str:
+async def _enqueue_after(prepare: Callable[[], NewJob], connection: AsyncConnection, call: _SqlCall) -> str:
     """Enqueue a job that needs a blocking call for its data key first."""
-    return await cast("Awaitable[str]", _write(connection, await asyncio.to_thread(prepare), prefix))
+    return await cast("Awaitable[str]", _write(connection, await asyncio.to_thread(prepare), call))
 
 
 async def _finish(execution: Awaitable[object], job_id: str) -> str:
@@ -380,22 +412,17 @@ async def _finish(execution: Awaitable[object], job_id: str) -> str:
     return job_id
 
 
-def _statement(job: NewJob, prefix: str | None) -> tuple[str, dict[str, str]]:
+def _statement(job: NewJob, call: _SqlCall) -> tuple[str, dict[str, str]]:
     """The call of `tidelog.enqueue` in SQL, and its arguments.
 
-    They are the fields of the command and of its `retry`, except for the job id.
+    They are the fields of the command and of its `retry`, except for the job id. The last one is the setting
+    that `functions.sql` explains.
     """
     command = job.command()
-    fields: dict[str, Any] = {"queue": job.queue, "prefix": prefix, **to_wire(command)}
+    fields: dict[str, Any] = {"queue": job.queue, "prefix": call.prefix, **to_wire(command)}
     del fields["type"], fields["job_id"]
     fields |= {"key": job.job_id.removeprefix(f"{job.queue}/"), "payload": command.payload.decode()}
     fields |= fields.pop("retry", {})
-    has_own_id = not is_generated(job.command_id)  # engines then cannot tell that the job is complete
-    if job.bare is not None and _is_left_to_sql(job):
-        fields |= dict.fromkeys(job.bare.provisional if has_own_id else ("command_id", *job.bare.provisional))
-        fields["without"] = [name for name in job.bare.without if fields.get(name) is None] or None
-    elif has_own_id and job.overrides_type:
-        fields["complete"] = True
     types: dict[str, str] = {}
     arguments: dict[str, str] = {}
     for name, value in fields.items():
@@ -405,4 +432,14 @@ def _statement(job: NewJob, prefix: str | None) -> tuple[str, dict[str, str]]:
             arguments[name] = f"{{{text[1:-1]}}}" if kind.endswith("[]") else text
     # Each value is sent as a string, since the drivers convert other types differently.
     given = ", ".join(f"{name} => CAST(CAST({{}} AS text) AS {kind})" for name, kind in types.items())
-    return f"SELECT tidelog.enqueue({given})", arguments
+    arguments["setting"] = _setting(job, call.asks)
+    return f"SELECT tidelog.enqueue({given}) FROM {_SET}", arguments  # noqa: S608  values are parameters
+
+
+def _setting(job: NewJob, asks: Json) -> str:
+    """An engine could only refuse a bare job whose payload it cannot read, so that counts as declared."""
+    headers: tuple[Header, ...] = (DECLARED,)
+    if job.bare is not None and not job.is_encrypted and Reference.parse(job.command().payload) is None:
+        _, headers = split_command(job.sent_command())
+    setting: dict[str, Json] = {"headers": [[name, value.decode()] for name, value in headers]}
+    return dumps(setting if asks is None else setting | {"asks": asks}).decode()

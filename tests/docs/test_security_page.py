@@ -100,7 +100,7 @@ async def test_a_role_that_may_only_enqueue_runs_and_replaces_jobs_without_the_k
                     await sql.execute(f"TABLE {table}")
             await sql.execute(
                 """SELECT tidelog.enqueue('refund', '{"amount": 42}', key => 'mine', unique_key => 'u',
-                on_conflict => 'Replace', actor => 'ann (web)', complete => true); RESET ROLE"""
+                on_conflict => 'Replace', actor => 'ann (web)'); RESET ROLE"""
             )
             query = """SELECT j.job_id, j.state, t.actor, pg_sleep(0.05) FROM tidelog.jobs j
                 JOIN tidelog.job_transitions t USING (job_id) WHERE t.ordinal = 0 ORDER BY 1"""

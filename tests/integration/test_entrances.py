@@ -5,6 +5,7 @@ import gc
 import json
 from collections.abc import Iterator
 from contextlib import chdir, closing
+from uuid import uuid4
 
 import httpx
 import psycopg
@@ -18,15 +19,17 @@ from tests.providers.ports import free_ports
 
 from tidelog import App, InvalidCommand, NewJob, Schedule, Settings, job_type, outbox
 from tidelog.client.client import Client
+from tidelog.encryption import Encryption, Keys
 from tidelog.log.address import open_log
 
 SHOP = """\
 from uuid import UUID
 
-from tidelog import App
+from tidelog import App, JobContext, Retry, StrictContext, job_type
 from tidelog.encryption import Encryption, Keys
 
 app = App(name="shop")
+starter = App(name="starter")
 vault = App(name="vault", encryption=Encryption(Keys({"k": b"k" * 32})))
 
 
@@ -40,6 +43,29 @@ def bill(tenant: str, order: int) -> int:
 
 @app.job("ship", queue="billing", key="ship-{parcel}-{to}")
 def ship(parcel: UUID, to: str = "home") -> None: ...
+
+
+@starter.job("start", queue="starts", retry=Retry(max_attempts=1))
+def start(ctx: JobContext, job: dict) -> None:
+    ctx.follow_up(job["wire_name"], job["payload"])
+
+
+@job_type("store-iban", queue="cards")
+def store_iban(iban: str) -> None: ...
+
+
+@starter.job("start-iban", queue="starts", retry=Retry(max_attempts=1))
+async def start_iban(ctx: JobContext, number: int) -> None:
+    ctx.follow_up(store_iban.job(f"iban-of-{number}"))
+
+
+@vault.handle(store_iban)
+def handle_iban(iban: str) -> None: ...
+
+
+@vault.job("relay", queue="cards")
+async def relay(ctx: StrictContext, call: dict) -> int:
+    return await ctx.call("child", call["wire_name"], call["payload"])
 
 
 @vault.job("store-card", queue="cards", concurrency_key="{tenant}", data_key="{tenant}")
@@ -64,13 +90,14 @@ def site(
     with (
         running_site(kafka.address, postgres_server, folder, SHOP, up) as site,
         site.installation.start("worker", "shop:app"),
+        site.installation.start("worker", "shop:starter"),
         psycopg.connect(site.dsn, autocommit=True) as connection,
     ):
         with closing(TopicReader(site.brokers, f"{site.prefix}.transitions", "transitions")) as events:
-            for wire_name in ("bill", "store-card"):
+            for wire_name in ("bill", "store-card", "start"):
                 events.first(type="job_type_declared", wire_name=wire_name)
         site.installation.run("jobs")  # waits for the tables
-        assert connection.execute("SELECT count(*) FROM tidelog.job_types").fetchone() == (3,)
+        assert connection.execute("SELECT count(*) FROM tidelog.job_types").fetchone() == (7,)
         yield site
 
 
@@ -99,6 +126,10 @@ def in_sql(site: Site, wire_name: str, payload: object, more: str = "") -> str |
     with psycopg.connect(site.dsn) as connection:
         query = f"SELECT tidelog.enqueue(%s, %s::json{more})"
         return connection.execute(query, [wire_name, json.dumps(payload)]).fetchone()[0]
+
+
+def created(events: TopicReader, payload: object) -> str:
+    return events.first(type="enqueued", payload=payload)["job_id"]
 
 
 def values_of(site: Site, topic: str) -> bytes:
@@ -162,7 +193,7 @@ def test_the_same_job_through_every_entrance(
         client.enqueue(typed[0]),
         sender.request("any key", type="enqueue", **job(1))["job_id"],
         api.post("/jobs", json=job(2)).json()["job_id"],
-        in_sql(site, "bill", job(3)["payload"]),
+        in_sql(site, "bill", job(3)["payload"]) or created(events, job(3)["payload"]),
         site.installation.json("enqueue", "bill", "--payload", json.dumps(job(4)["payload"]))["job_id"],
         client.enqueue("bill", job(5)["payload"]),
         client.send("bill", job(6)["payload"]),
@@ -194,7 +225,8 @@ def test_each_front_can_override_and_remove_an_option(
     options = ("--payload", json.dumps(payload(3)), "--priority", "normal", "--without", "order_key")
     ids = [
         api.post("/jobs", json=body).json()["job_id"],
-        in_sql(site, "bill", payload(2), ", priority => 2, without => '{order_key}'"),
+        in_sql(site, "bill", payload(2), ", priority => 2, without => '{order_key}'")
+        or created(events, payload(2)),
         site.installation.json("enqueue", "bill", *options)["job_id"],
     ]
     with psycopg.connect(site.dsn) as connection:
@@ -204,23 +236,87 @@ def test_each_front_can_override_and_remove_an_option(
         assert [record.get(name) for name in OPTIONS] == ["billing", None, "own", None, [{"tenant": "own"}]]
 
 
-def test_sql_returns_the_id_of_the_job_or_none(
-    site: Site, sender: CommandSender, events: TopicReader
+def test_sql_returns_the_id_of_the_job_or_none(site: Site, producer: App, events: TopicReader) -> None:
+    payload = {"parcel": "0B0E3F0A-6C3C-4B57-9D0E-2F6F0C1D2E31", "to": "münchen"}
+    with psycopg.connect(site.dsn) as connection:
+        job_id = outbox.enqueue(connection, "ship", payload, app=producer)
+        query = "SELECT tidelog.enqueue('bill', %s::json, key => 'after-the-outbox')"
+        [own] = connection.execute(query, ['{"tenant": "sql", "order": 1}']).fetchone()
+    assert job_id == created(events, payload)
+    assert events.first(type="enqueued", job_id=own)["concurrency_key"] == "sql"
+    assert in_sql(site, "ship", payload | {"to": "graz"}) is None
+    assert created(events, payload | {"to": "graz"}).startswith("billing/ship-0b0e3f0a")
+
+
+def test_the_outbox_applies_a_declaration_before_it_encrypts_or_stores(
+    site: Site, producer: App, events: TopicReader
 ) -> None:
-    parcel = "0b0e3f0a-6c3c-4b57-9d0e-2f6f0c1d2e3"
-    known = [("ship", {"parcel": f"{parcel}1", "to": "a-b"}), ("bill", {"tenant": "a.b", "order": 7})]
-    unknown = [
-        ("ship", {"parcel": f"{parcel}2".upper(), "to": "shop"}),
-        ("ship", {"parcel": f"{parcel}3"}),
-        ("bill", {"tenant": "münchen", "order": 1}),
-        ("bill", {"tenant": "a-1", "order": "2"}),
-    ]
-    for wire_name, payload in known + unknown:
-        returned = in_sql(site, wire_name, payload)
-        job_id = events.first(type="enqueued", payload=payload)["job_id"]
-        assert returned == (job_id if (wire_name, payload) in known else None)
-        again = sender.request("billing", type="enqueue", wire_name=wire_name, payload=payload)
-        assert (again["result"], again["job_id"]) == ("Duplicate", job_id)
+    settings = producer.settings.model_copy(update={"large_values": "postgres"})
+    storing = App(name="storing", settings=settings)
+    keys = App(name="keys", settings=producer.settings, encryption=Encryption(Keys({"k": b"k" * 32})))
+    with psycopg.connect(site.dsn) as connection:
+        card = outbox.enqueue(connection, "store-card", {"tenant": "box", "card": "card-of-box"}, app=keys)
+        large = {"tenant": "large", "order": 1, "note": "x" * 70_000}
+        bill = outbox.enqueue(connection, "bill", large, app=storing, delay=3_600)
+    keys.sync_client().close()
+    record = events.first(type="enqueued", job_id=card)
+    assert (record["queue"], record["concurrency_key"], record["payload"]["data_key"]) == (
+        "cards",
+        "box",
+        "box",
+    )
+    events.first(type="succeeded", job_id=card)
+    assert (bill, events.first(type="enqueued", job_id=bill)["order_key"]) == (
+        "billing/bill-large-1",
+        "large",
+    )
+
+
+def test_a_handler_starts_the_jobs_of_another_application_as_declared(
+    api: httpx.Client, producer: App, events: TopicReader
+) -> None:
+    def bill(order: int) -> dict[str, object]:
+        return {"wire_name": "bill", "payload": {"tenant": "relayed", "order": order}}
+
+    client, expected = producer.sync_client(), ["billing", 3, "relayed", "relayed", [{"tenant": "relayed"}]]
+    client.enqueue("start", {"job": bill(1)}, concurrency_key="of-the-parent")
+    body = {"wire_name": "relay", "payload": {"call": bill(2)}, "concurrency_key": "of-the-parent"}
+    api.post("/jobs", json=body).raise_for_status()
+    for order in (1, 2):
+        record = events.first(type="enqueued", job_id=f"billing/bill-relayed-{order}")
+        assert [record.get(name) for name in OPTIONS] == expected
+
+    ship = {"wire_name": "ship", "payload": {"parcel": str(uuid4()), "to": "inherits"}}
+    client.enqueue("start", {"job": ship}, concurrency_key="of-the-parent")
+    assert events.first(type="enqueued", payload=ship["payload"])["concurrency_key"] == "of-the-parent"
+
+    card = {"wire_name": "store-card", "payload": {"tenant": "acme", "card": "secret"}}
+    job_id = client.enqueue("start", {"job": card})
+    assert "is encrypted" in str(events.first(type="dead_lettered", job_id=job_id))
+
+
+def test_a_producer_that_has_an_encrypted_type_and_no_keys_is_refused(
+    site: Site, producer: App, sender: CommandSender, events: TopicReader
+) -> None:
+    @job_type("store-iban", queue="cards")
+    def store_iban(iban: str) -> None: ...
+
+    client, job = producer.sync_client(), store_iban.job("iban-of-1")
+    for send in (client.send, client.enqueue):
+        with pytest.raises(InvalidCommand, match="is encrypted"):
+            send(job)
+    with psycopg.connect(site.dsn) as connection, pytest.raises(InvalidCommand, match="is encrypted"):
+        outbox.enqueue(connection, job, app=producer)
+    job_id = client.enqueue("start-iban", {"number": 2})
+    assert "is encrypted" in str(events.first(type="dead_lettered", job_id=job_id))
+    assert b"iban-of" not in values_of(site, "commands")
+
+    plain = {"wire_name": "store-iban", "payload": {"iban": "1"}, "complete": True}
+    sender.request("cards", type="enqueue", job_id="cards/plain", **plain)
+    sender.request("cards", type="put_schedule", schedule_id="cards/yearly", cron="0 0 1 1 *", **plain)
+    site.installation.run("jobs")  # waits for the tables
+    report = site.installation.run("doctor", "--only", "encryption").stdout
+    assert [name in report for name in ("cards/plain", "cards/yearly", "store-card")] == [True, True, False]
 
 
 def test_bare_commands_keep_their_order_when_they_are_forwarded(
@@ -249,7 +345,7 @@ def test_a_wrong_argument_is_refused_only_if_its_sender_waits(
         producer.sync_client().enqueue("bill", job["payload"])
     job_id = producer.sync_client().send("bill", job["payload"], delay=3_600)
     assert events.first(type="enqueued", job_id=job_id)["queue"] == "billing"
-    assert in_sql(site, "bill", {"tenant": "typo", "order": 2, "newer": 1}) == "billing/bill-typo-2"
+    in_sql(site, "bill", {"tenant": "typo", "order": 2, "newer": 1})
     events.first(type="enqueued", job_id="billing/bill-typo-2")
 
 

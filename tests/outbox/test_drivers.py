@@ -16,7 +16,6 @@ import sqlalchemy
 from django.apps import apps
 from django.conf import settings as django_settings
 from django.db.utils import ConnectionHandler
-from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -125,7 +124,7 @@ DRIVERS: Final[list[Callable[..., Awaitable[None] | None]]] = [
 async def test_a_job_exists_if_its_transaction_is_committed(
     use: Callable[..., Awaitable[None] | None], postgres_dsn: str
 ) -> None:
-    """The command in the log is the one that a client sends. SQL draws its id, so engines complete it."""
+    """The command in the log is the one that a client sends, without a field that older engines refuse."""
     jobs = [
         NewJob("send-invoice", {"order": "ü\x00'", "total": 0.5}, queue="billing"),
         NewJob(
@@ -154,6 +153,7 @@ async def test_a_job_exists_if_its_transaction_is_committed(
         NewJob("send", queue="webhooks", order_key="endpoint", continue_on_failure=True),
         NewJob("meter", queue="meters", debounce=Debounce('é"1', quiet=0.5, at_most=900), expires_in=60),
         NewJob("report", queue="reports", batch=True),
+        NewJob("plain", queue="plain", priority="normal", order_key=False),
         NewJob("resize", {"image": 1}, queue="batches", member_of="batches/report"),
     ]
     ids: list[str] = []
@@ -180,10 +180,7 @@ async def test_a_job_exists_if_its_transaction_is_committed(
         assert ids == [job.job_id for job in jobs] * 2
         found = [record for number in range(3) for record in await read_to_end(log, topics.commands, number)]
     commands = {record.key: decode(Enqueue, record.value or b"") for record in found}
-    assert commands[b"images"].command_id == "again"
-    assert {queue: replace(command, command_id=None) for queue, command in commands.items()} == {
-        job.queue.encode(): replace(job.command(), command_id=None) for job in jobs
-    }
+    assert commands == {job.queue.encode(): job.command() for job in jobs}
 
 
 class Base(DeclarativeBase): ...

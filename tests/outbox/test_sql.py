@@ -103,7 +103,7 @@ async def test_a_command_has_a_policy_only_if_it_is_given_and_expires_after_the_
     commands = []
 
     async def collect(records) -> None:
-        commands.extend(json.loads(value) for _, value in records)
+        commands.extend(json.loads(value) for _, value, _ in records)
 
     async with await Outbox.open(outbox_dsn, topics.commands) as outbox:
         await outbox.forward(collect)
@@ -183,7 +183,7 @@ async def test_every_field_of_a_job_is_a_parameter(outbox_dsn: str) -> None:
     await connection.close()
     fields = {*Enqueue.__struct_fields__, *RetryPolicy.__struct_fields__}
     # Only schedules set `schedule_id`, and nobody gets a reply.
-    others = {"job_id", "retry", "schedule_id", "reply_to", "provisional"}
+    others = {"job_id", "retry", "schedule_id", "reply_to", "provisional", "complete"}
     assert {*parameters} == fields - others | {"key", "prefix"}
 
 

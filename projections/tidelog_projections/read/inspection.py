@@ -24,6 +24,7 @@ from tidelog_projections.read.failing_steps import StepFailureGroup, step_groups
 from tidelog_projections.read.following import hides_values, unwritten
 from tidelog_projections.read.jobs import MAX_COUNTED
 from tidelog_projections.read.order import StoppedKey, stopped_keys
+from tidelog_projections.read.plain_payloads import PlainPayload, plain_payloads
 from tidelog_projections.read.queues import LateJob, QueueLoad, ignoring_keys, late_jobs, listed, loads_of
 from tidelog_projections.read.roster import Roster, live_workers
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
@@ -111,6 +112,7 @@ class Inspection:
         saved_losses: what the log has lost, as far as the role may read it.
         acknowledged_until: the time of the newest loss that an operator has acknowledged.
         queues: all queues that have jobs or settings, or had jobs in the last ten minutes.
+        plain_payloads: those of encrypted job types. None if the role may not read them.
         roster: the live workers. None if the role may not read them.
         late: by queue, its `late_jobs`.
         recent: what happened in the last ten minutes, by queue and job type.
@@ -161,6 +163,7 @@ class Inspection:
     ignoring_keys: tuple[QueueName, ...] = ()
     unwritten: tuple[tuple[str, int, str], ...] = ()
     hides_values: bool = False
+    plain_payloads: list[PlainPayload] | None = None
     unbuilt_indexes: dict[LateIndex, IndexState] = field(default_factory=dict)
     is_compatible: bool = False
 
@@ -294,7 +297,11 @@ async def _read_jobs(connection: Connection, server_time: Instant) -> dict[str, 
     lacking: tuple[object, ...] = ()
     with suppress(InsufficientPrivilegeError):
         lacking = tuple(await unwritten(connection))
+    plain: list[PlainPayload] | None = None
+    with suppress(InsufficientPrivilegeError):
+        plain = await plain_payloads(connection)
     return {
+        "plain_payloads": plain,
         "unwritten": lacking,
         "hides_values": await hides_values(connection),
         "hanging": await hanging_handlers(connection, server_time),

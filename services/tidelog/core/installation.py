@@ -131,10 +131,12 @@ class Installation:
         """The declarations of a wire name that are in force."""
         return self._partitions[0].job_types.named(wire_name)
 
-    def read(self, given: Mapping[str, Json], position: Position) -> Iterator[Output]:
+    def read(
+        self, given: Mapping[str, Json], position: Position, *, is_declared: bool = False
+    ) -> Iterator[Output]:
         """As `command`, for the fields that a sender has written. A job gets what its type declares."""
-        command = parse_command(given)
-        return self.command(as_declared(self._partitions[0], command, given), position)
+        command = as_declared(self._partitions[0], parse_command(given), given, is_declared=is_declared)
+        return self.command(command, position)
 
     def command(self, command: Command | Invalid, position: Position) -> Iterator[Output]:
         """Decide a command in its partition, and then the messages that it sends to others."""

@@ -5,12 +5,10 @@ The partition that first reads a command completes it, and only then forwards it
 
 import json
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Final
 
-from msgspec.structs import replace
-
 from tidelog.core.decision import Decision
+from tidelog.core.old_data import is_from_old_python, may_be_from_old_python
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.commands import Command, Enqueue, PutSchedule
 from tidelog_events.completion import (
@@ -20,12 +18,11 @@ from tidelog_events.completion import (
     as_sent,
     completed,
     declaration_for,
-    is_exposed,
+    is_exposed_in,
     named_queue,
     with_stated_constants,
 )
 from tidelog_events.fields import InvalidValue
-from tidelog_events.identity import CLIENT_PREFIX, DEFAULT_QUEUE, ClientId, is_generated, is_uuid7
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import Invalid, invalid
 from tidelog_events.transitions import Enqueued
@@ -34,7 +31,12 @@ _NAMES: Final = ("type", "command_id", "actor", "wire_name", "queue", "job_id", 
 
 
 def as_declared(
-    state: PartitionState, command: Command | Invalid, given: Mapping[str, Json], *, is_awaited: bool = True
+    state: PartitionState,
+    command: Command | Invalid,
+    given: Mapping[str, Json],
+    *,
+    is_awaited: bool = True,
+    is_declared: bool = False,
 ) -> Command | Invalid:
     """A command as the rules get it. It is the same object if nothing has changed.
 
@@ -43,57 +45,32 @@ def as_declared(
         command: the result of `parse_command`.
         given: its input.
         is_awaited: False if the sender has gone on, although the command has a `reply_to`.
+        is_declared: whether the sender has applied the declaration of the job type.
     """
-    if type(command) is Enqueue or type(command) is PutSchedule:
-        return _as_declared(state, command, given, is_awaited and command.reply_to is not None)
-    return command
-
-
-def _as_declared(
-    state: PartitionState, command: TypedT, given: Mapping[str, Json], is_awaited: bool
-) -> TypedT | Invalid:
+    if type(command) is not Enqueue and type(command) is not PutSchedule:
+        return command
     if command.complete or not state.job_types.named(command.wire_name):
         return as_sent(command)
-    try:
-        if not _is_from_python(command):
-            return _completed(state, _with_drawn_id(command), given, is_awaited=is_awaited)
+    is_awaited = is_awaited and command.reply_to is not None
+    if is_declared or is_from_old_python(command):
         if is_awaited and _must_be_encrypted(state, command):
-            raise InvalidValue(NOT_ENCRYPTED, ".payload")  # noqa: TRY301
+            return invalid(command, "payload", NOT_ENCRYPTED)
+        return as_sent(command)
+    if _has_provisional_job(state, command):
+        return as_sent(command)
+    try:
+        return _completed(state, command, given, is_awaited=is_awaited)
     except InvalidValue as error:
+        if may_be_from_old_python(command) and not _is_exposed(state, command):
+            return command
         return invalid(command, error.path[1:], error.message)
-    return command
 
 
-def _is_from_python(command: TypedCommand) -> bool:
-    """Whether Tidelog's own client has sent a command, and has not said that it lacks the job type.
-
-    Only the ids that it draws have a checksum. Unlike a field or a header, that mark needs no room, passes
-    through every outbox, and is on the commands of all releases.
-    """
-    if command.complete is not None or command.without:
+def _has_provisional_job(state: PartitionState, command: TypedCommand) -> bool:
+    """Whether a command repeats one that was decided before its type was declared. Its job must stay one."""
+    if not isinstance(command, Enqueue) or not command.provisional or command.job_id is None:
         return False
-    if isinstance(command, Enqueue) and (not is_complete_entry(command) or command.provisional):
-        return False
-    return _is_python_client(command.reply_to) or is_generated(command.command_id or "")
-
-
-@lru_cache(maxsize=4_096)
-def _is_python_client(client_id: ClientId | None) -> bool:
-    return client_id is not None and is_generated(client_id.removeprefix(CLIENT_PREFIX))
-
-
-def _with_drawn_id(command: TypedT) -> TypedT:
-    """Make the id provisional if one was drawn for both the command and the job, as `tidelog.enqueue` does.
-
-    That function cannot say so: an outbox has no headers, and engines of the last release refuse the field.
-    """
-    if not isinstance(command, Enqueue) or command.job_id is None or command.complete is not None:
-        return command
-    queue, _, key = command.job_id.partition("/")
-    if key != command.command_id or not is_uuid7(key):
-        return command
-    has_queue = command.queue is not None or queue != DEFAULT_QUEUE
-    return replace(command, provisional=("key",) if has_queue else ("queue", "key"))
+    return state.owns(command.job_id) and state.is_taken(command.job_id)
 
 
 def is_complete_entry(command: Enqueue) -> bool:
@@ -122,13 +99,11 @@ def _completed(
 
 
 def _is_exposed(state: PartitionState, job: TypedCommand | Enqueued) -> bool:
-    """Whether a payload is plain, and each declaration that may apply to it is encrypted."""
-    declarations = state.job_types.named(job.wire_name).values()
-    for declaration in declarations:
-        if declaration.encrypted and is_exposed(job.payload, declaration):
+    declarations = state.job_types.named(job.wire_name)
+    for declaration in declarations.values():
+        if declaration.encrypted:
             queue = job.queue if isinstance(job, Enqueued) else named_queue(job)
-            of_queue = [each for each in declarations if each.queue == queue]
-            return all(each.encrypted for each in of_queue or declarations)
+            return is_exposed_in(declarations, queue, job.payload)
     return False
 
 

@@ -36,6 +36,8 @@ CAN_WAIT: Final = ("can-wait", b"1")
 """The sender goes on without a reply, so the commands of this record may share a later transaction."""
 UNAWAITED: Final = ("unawaited", b"1")
 """The caller has not waited for the reply, so a refused command of this record also goes to `rejects`."""
+DECLARED: Final = ("declared", b"1")
+"""The sender has applied the declarations of the job types to the commands of this record."""
 _FIELDS_OF_0_12: Final = "new-fields"
 _FIELDS_OF_0_13: Final = "new-fields-13"
 _NEW_FIELDS: Final = frozenset({_FIELDS_OF_0_12, _FIELDS_OF_0_13})

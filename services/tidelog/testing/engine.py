@@ -47,7 +47,7 @@ class VirtualEngine:
     Attributes:
         ledger: the events.
         decisions: how many commands were decided.
-        outbox: the encoded enqueues that wait for the commit of their transaction.
+        outbox: the encoded enqueues that wait for a commit, each with whether its sender has its type.
         react: returns the encoded commands that follow an event at once.
     """
 
@@ -60,7 +60,7 @@ class VirtualEngine:
         self.ledger = Ledger()
         self.decisions = 0
         self.react: Callable[[Transition], list[bytes]] = lambda _: []
-        self.outbox: list[tuple[Transaction, bytes]] = []
+        self.outbox: list[tuple[Transaction, bytes, bool]] = []
 
     @property
     def now(self) -> Instant:
@@ -80,16 +80,16 @@ class VirtualEngine:
         """Call `inbox` with each reply to this client, before `decide` returns."""
         self._inboxes[client_id] = inbox
 
-    def decide(self, raw: bytes) -> None:
+    def decide(self, raw: bytes, *, is_declared: bool = False) -> None:
         """Decide an encoded command, after the enqueues that were committed before it."""
         self.forward()
-        self._decide(raw)
+        self._decide(raw, is_declared=is_declared)
 
     def forward(self) -> None:
         """Decide the enqueues of the outbox whose transactions have committed."""
         for entry in [entry for entry in self.outbox if entry[0].state is TransactionState.COMMITTED]:
             self.outbox.remove(entry)
-            self._decide(entry[1])
+            self._decide(entry[1], is_declared=entry[2])
 
     def current_ledger(self) -> Ledger:
         """The ledger, including the enqueues of the outbox whose transactions have committed."""
@@ -102,11 +102,11 @@ class VirtualEngine:
             self._collect(self._installation.ping(queue_of(job_id)))
         return self.ledger.job(job_id)
 
-    def _decide(self, raw: bytes) -> None:
+    def _decide(self, raw: bytes, *, is_declared: bool = False) -> None:
         self.pass_time(self.now)
         self.decisions += 1
         self._script.append((self.now, raw))
-        self._collect(self._installation.read(read_object(raw), (self.decisions,)))
+        self._collect(self._installation.read(read_object(raw), (self.decisions,), is_declared=is_declared))
 
     def pass_time(self, until: Instant) -> None:
         """Advance virtual time, and fire each timer at its own time."""

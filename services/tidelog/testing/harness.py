@@ -254,7 +254,9 @@ class Harness(Assertions):
     def _record(self, connection: object, job: NewJob) -> None:
         [job] = without_waiting(stored_jobs(self._codec, [job]))
         transaction = follow(connection)
-        self._simulation.engine.outbox.append((transaction, encode_command(job.sent_command())))
+        self._simulation.engine.outbox.append(
+            (transaction, encode_command(job.sent_command()), job.bare is None)
+        )
         if self._simulation.eager_outbox is not None:
             self._simulation.eager_outbox.add(transaction)
 

@@ -8,7 +8,7 @@ import pytest
 from tests.roles.worker.grants import granted
 
 from tidelog import App
-from tidelog.client.building.newjob import new_follow_up
+from tidelog.client.building.entries import new_follow_up
 from tidelog.handler.context import InvalidTag, JobContext
 from tidelog.testing import Harness
 from tidelog_events.identity import JobId

@@ -38,6 +38,9 @@ CHECKS: Final = {
     "values": DoctorCheck(
         "large_values:check_large_values", "jobs-do-not-run.md#the-store-of-large-values-fails"
     ),
+    "encryption": DoctorCheck(
+        "encryption:check_encryption", "jobs-do-not-run.md#jobs-are-stored-in-plain-text", needs_postgres=True
+    ),
     "clock": DoctorCheck("engines:check_clocks", "engine-is-down.md#the-clocks-differ", needs_postgres=True),
     "rejects": DoctorCheck(
         "topics:check_rejects", "jobs-do-not-run.md#a-job-never-appears", needs_postgres=True

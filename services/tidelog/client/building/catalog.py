@@ -29,12 +29,16 @@ _known_types: Final[WeakValueDictionary[str, Declaration]] = WeakValueDictionary
 
 @dataclass(eq=False)
 class Catalog:
-    """The job types, enqueue hooks, encryption and store of one application."""
+    """The job types, enqueue hooks, encryption and store of one application.
+
+    `handled` has the wire names of its handlers. Other applications may run the rest, with keys of their own.
+    """
 
     encryption: Encryption | None = None
     store_settings: StoreSettings = settings_of_process
     enqueue_hooks: list[EnqueueHook] = field(default_factory=list)
     job_types: dict[str, Declaration] = field(default_factory=dict)
+    handled: set[str] = field(default_factory=set)
 
     def add(self, declaration: Declaration) -> bool:
         """Let a wire name mean a declaration. Returns False if it already means another one."""

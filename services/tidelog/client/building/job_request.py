@@ -48,7 +48,8 @@ class JobRequest(Generic[R_co]):
         complete_payload: the payload with the unset fields of its models in their own places, if it has any.
             The stored digest of a call covers this form.
         options: the priority, keys and tags that its type declares, in the form of commands.
-        is_bare: whether it was made from a wire name, without the declaration of its type.
+        is_bare: whether it was made from a wire name, without the declaration of its type. Its `options`
+            are then those that apply unless the type declares them.
     """
 
     wire_name: str

@@ -120,7 +120,7 @@ class ResultMethods(EnqueueMethods):
             options["command_id"] = command_id_for(secret)
         new = self._new_job(job, payload, options)
         if isinstance(job, str):
-            new = await self._dispatcher.declared(new, timeout)
+            new = await self._dispatcher.declarer.declared(new, timeout)
         # The watch begins first, so that it shares an append and a transaction with the enqueue.
         with EndWatch(self._dispatcher, JobId(new.job_id), timeout, secret) as watch:
             is_enqueued = False

@@ -33,7 +33,7 @@ class ScheduleMethods(ClientBase):
         declared = schedule if self._catalog is None else declared_schedule(schedule, self._catalog)
         command = declared.command(actor=actor, command_id=command_id)
         if declared is schedule and (bare := bare_command(schedule, command)) is not None:
-            found = await self._dispatcher.completed(bare, timeout)
+            found = await self._dispatcher.declarer.completed(bare, timeout)
             command = bare if found is None else found.command
         command = encrypted_schedule(self.codec, command, has_secrets=declared.has_secrets)
         command = await stored_command(self.codec, command)

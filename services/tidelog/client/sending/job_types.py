@@ -1,4 +1,4 @@
-"""What workers have declared, for a sender that lacks a job type (docs/how-to/job-types.md#other-entrances).
+"""What workers have declared, for the senders of jobs (docs/how-to/job-types.md#other-entrances).
 
 An engine would complete the job too. But only the sender can encrypt it, keep a plain payload out of the log,
 and tell its id without a reply. No enqueue depends on Postgres: without the tables, the engine does it all.
@@ -8,11 +8,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.invalid import InvalidCommand
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import Backoff, cancel_and_wait
 from tidelog_events.completion import (
     NOT_ENCRYPTED,
     Declarations,
@@ -29,13 +30,22 @@ from tidelog_events.fields import InvalidValue
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
+T = TypeVar("T")
+
 _logger: Final = logging.getLogger("tidelog.client.client")
 
 _FRESH_SECONDS: Final = 5.0
 _WAIT_SECONDS: Final = 3.0
 _PAUSES: Final = (0.01, 30.0)
-"""The first and the longest pause after failures, in seconds. A slow one pauses for ten times its length."""
-_MAX_NAMES: Final = 4_096
+"""The first and the longest pause after failures, in seconds."""
+MAX_NAMES: Final = 4_096
+_ENCRYPTION_SECONDS: Final = 60.0
+"""How long a sender that has a job type trusts that it is not encrypted."""
+
+
+def not_encrypted() -> InvalidCommand:
+    """The refusal of the plain payload of an encrypted type."""
+    return InvalidCommand("payload", f"payload {NOT_ENCRYPTED}")
 
 
 class CompletedCommand(NamedTuple, Generic[TypedT]):
@@ -48,7 +58,19 @@ class CompletedCommand(NamedTuple, Generic[TypedT]):
     def require_encryption(self, *, will_encrypt: bool) -> None:
         """Raise `InvalidCommand` if the payload would be written as plain text, and must not be."""
         if not will_encrypt and is_exposed(self.command.payload, self.declaration):
-            raise InvalidCommand("payload", f"payload {NOT_ENCRYPTED}")
+            raise not_encrypted()
+
+
+def completed_by(
+    declarations: Declarations, command: TypedT, *, is_awaited: bool
+) -> CompletedCommand[TypedT] | None:
+    """Apply the declaration of a command's job type, if it has one. Raises `InvalidCommand`."""
+    try:
+        if (declaration := declaration_for(declarations, named_queue(command))) is None:
+            return None
+        return CompletedCommand(*completed(command, declaration, is_awaited=is_awaited), declaration)
+    except InvalidValue as error:
+        raise _refusal(error) from None
 
 
 class DeclaredTypes:
@@ -62,6 +84,8 @@ class DeclaredTypes:
         self._known: dict[str, tuple[float, Declarations]] = {}
         self._paused_until = 0.0
         self._pauses = Backoff(*_PAUSES)
+        self._is_silent = False  # the last read has timed out, so nobody waits for the next one
+        self._probe: asyncio.Task[None] | None = None
 
     @classmethod
     def in_tables(cls, open_tables: Callable[[], Awaitable[Projection]]) -> DeclaredTypes:
@@ -77,65 +101,74 @@ class DeclaredTypes:
         """Whether the last lookups could tell if a job type is declared."""
         return wire_name in self._known and time.monotonic() >= self._paused_until
 
-    async def find(
-        self, wire_name: str, queue: str | None, timeout: float = DEFAULT_TIMEOUT
-    ) -> JobTypeDeclaration | None:
-        """The declaration for a job, whose sender may have named a queue. None if none is known.
+    def is_plain(self, wire_name: str) -> bool:
+        """Whether a recent lookup has found that no application encrypts a job type."""
+        declarations = self._recent(wire_name, _ENCRYPTION_SECONDS if self._fresh_seconds else 0)
+        return declarations is not None and not any(each.encrypted for each in declarations.values())
 
-        `timeout` is that of the enqueue, of which the lookup takes at most a small part.
-        """
-        known = self._known.get(wire_name)
-        if known is not None and time.monotonic() - known[0] < self._fresh_seconds:
-            declarations = known[1]
-        else:
-            declarations = await self._refresh(wire_name, timeout)
+    async def find(self, wire_name: str, queue: str | None) -> JobTypeDeclaration | None:
+        """The declaration for a job, whose sender may have named a queue. None if none is known."""
         try:
-            return declaration_for(declarations, queue)
+            return declaration_for(await self._named(wire_name), queue)
         except InvalidValue as error:
             raise _refusal(error) from None
 
     async def complete(
-        self, command: TypedT, timeout: float = DEFAULT_TIMEOUT, *, is_awaited: bool = True
+        self, command: TypedT, timeout: float = DEFAULT_TIMEOUT
     ) -> CompletedCommand[TypedT] | None:
-        """Apply the declaration of a command's job type. None if none is known."""
+        """Apply the declaration of a command's job type, for a sender that waits. None if none is known."""
+        complete = partial(completed_by, command=command, is_awaited=True)
+        return await self.apply(complete, command.wire_name, timeout)
+
+    async def apply(self, use: Callable[[Declarations], T], wire_name: str, timeout: float) -> T:
+        """Use the declarations of a wire name. After a refusal, use those that the table has now."""
         try:
-            return await self._complete(command, timeout, is_awaited=is_awaited)
+            return use(await self._named(wire_name, timeout))
         except InvalidCommand:  # a deploy may just have changed the type
-            await self._refresh(command.wire_name, timeout)
-        return await self._complete(command, timeout, is_awaited=is_awaited)
+            declarations = await self._refreshed(wire_name, timeout)
+        return use(declarations)
 
-    async def _complete(
-        self, command: TypedT, timeout: float, *, is_awaited: bool
-    ) -> CompletedCommand[TypedT] | None:
-        if (declaration := await self.find(command.wire_name, named_queue(command), timeout)) is None:
-            return None
-        try:
-            return CompletedCommand(*completed(command, declaration, is_awaited=is_awaited), declaration)
-        except InvalidValue as error:
-            raise _refusal(error) from None
+    async def close(self) -> None:
+        """End a lookup for which nobody waits."""
+        if self._probe is not None and self._probe.get_loop() is asyncio.get_running_loop():
+            await cancel_and_wait(self._probe)
 
-    async def _refresh(self, wire_name: str, timeout: float) -> Declarations:
+    async def _named(self, wire_name: str, timeout: float = DEFAULT_TIMEOUT) -> Declarations:
+        """The declarations of a wire name. The lookup takes at most a small part of the `timeout`."""
+        declarations = self._recent(wire_name, self._fresh_seconds)
+        return await self._refreshed(wire_name, timeout) if declarations is None else declarations
+
+    async def _refreshed(self, wire_name: str, timeout: float) -> Declarations:
         """Read a job type again. Meanwhile, and if that fails, what was last known applies."""
         now = time.monotonic()
-        declarations: Declarations = {}
-        if (known := self._known.get(wire_name)) is not None:
-            declarations = known[1]
-            self._known[wire_name] = now, declarations
-        if now < self._paused_until:
-            return declarations
+        if now >= self._paused_until:
+            if (known := self._known.get(wire_name)) is not None:
+                self._known[wire_name] = now, known[1]
+            if not self._is_silent:
+                await self._look_up(wire_name, min(_WAIT_SECONDS, timeout / 3))
+            elif self._probe is None or self._probe.done():
+                self._probe = asyncio.create_task(self._look_up(wire_name, _WAIT_SECONDS))
+        return self._known.get(wire_name, (now, {}))[1]
+
+    def _recent(self, wire_name: str, seconds: float) -> Declarations | None:
+        known = self._known.get(wire_name)
+        return known[1] if known is not None and time.monotonic() - known[0] < seconds else None
+
+    async def _look_up(self, wire_name: str, seconds: float) -> None:
+        began = time.monotonic()
         try:
-            async with asyncio.timeout(min(_WAIT_SECONDS, timeout / 3)):
+            async with asyncio.timeout(seconds):
                 declarations = await self._read(wire_name)
         except (TidelogError, TimeoutError) as error:
-            failed_at = time.monotonic()
-            self._paused_until = failed_at + max(self._pauses.take(), 10 * (failed_at - now))
+            self._is_silent = isinstance(error, TimeoutError)
+            self._paused_until = time.monotonic() + self._pauses.take()
             _logger.debug("The job types cannot be read, so engines apply them: %r", error)
-            return declarations
+            return
+        self._is_silent = False
         self._pauses.reset()
-        if len(self._known) >= _MAX_NAMES:
+        if len(self._known) >= MAX_NAMES:
             self._known.clear()
-        self._known[wire_name] = now, declarations
-        return declarations
+        self._known[wire_name] = began, declarations
 
 
 def _refusal(error: InvalidValue) -> InvalidCommand:

@@ -5,12 +5,14 @@
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, Self
 
 from tidelog.log.port import LogError, LogMoved, LogNotFound, TopicSpec
+from tidelog.log.postgres.blocks import Headers, decode_headers
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.session import AS_OUTBOX, STATEMENT_SECONDS, channel_of
 from tidelog.log.postgres.topics import Topic
@@ -32,6 +34,13 @@ _BATCH_BYTES: Final = 4 * 1024 * 1024
 
 _RETENTION: Final = "SELECT retention_ms FROM tidelog_log.topics WHERE id = $1"
 _READ: Final = "SELECT * FROM tidelog_log.read_outbox($1, $2, $3)"
+_HEADERS: Final = """
+SELECT r.partition_id, r."offset", r.headers
+FROM unnest($1::integer[], $2::bigint[], $3::integer[]) AS batch(partition_id, first, records),
+    tidelog_log.read(ARRAY[batch.partition_id], ARRAY[batch.first], batch.records, 2147483647) r
+WHERE r.headers IS NOT NULL
+"""
+"""`read_outbox` returns no headers, and the outbox may still have the schema of the last release."""
 _DELETE: Final = "SELECT tidelog_log.delete_forwarded($1, $2)"
 _WAITING: Final = """
 SELECT count(*) AS jobs, min(appended_at) AS oldest FROM tidelog_log.records WHERE partition_id = ANY($1)
@@ -44,8 +53,8 @@ JOIN tidelog_log.records r ON r.partition_id = p.id
 WHERE t.name LIKE '%.commands' AND t.retention_ms IS NULL AND t.id <> $1 GROUP BY t.name ORDER BY t.name
 """
 
-Send = Callable[[Sequence[tuple[bytes, bytes]]], Awaitable[None]]
-"""Appends commands to the log, each with its queue. Returns once the log has them."""
+Send = Callable[[Sequence[tuple[bytes, bytes, Headers]]], Awaitable[None]]
+"""Appends commands to the log, each with its queue and its headers. Returns once the log has them."""
 
 
 class HoldsLog(LogError):
@@ -142,7 +151,7 @@ class Outbox:
                     _READ, self._topic.name, _BATCH_RECORDS, min(limit.size, _BATCH_BYTES)
                 )
                 if rows:
-                    await send([(row["key"], row["value"]) for row in rows])
+                    await send(await _with_headers(connection, rows))
                     ends = {row["partition_id"]: row["offset"] + 1 for row in rows}
                     await connection.execute(_DELETE, list(ends), list(ends.values()))
                 return rows
@@ -171,6 +180,14 @@ class Outbox:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+async def _with_headers(connection: Connection, rows: Rows) -> list[tuple[bytes, bytes, Headers]]:
+    counts = Counter(row["partition_id"] for row in rows)
+    firsts = {row["partition_id"]: row["offset"] for row in reversed(rows)}
+    found = await connection.fetch(_HEADERS, [*counts], [firsts[each] for each in counts], [*counts.values()])
+    headers = {(partition, offset): decode_headers(stored) for partition, offset, stored in found}
+    return [(row["key"], row["value"], headers.get((row["partition_id"], row["offset"]), ())) for row in rows]
 
 
 async def _find_topic(log: PostgresLog, commands: str, *, create: bool) -> Topic:

@@ -12,7 +12,7 @@ from tidelog.core.job_types import as_declared, may_expose, without_secrets
 from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
 from tidelog.core.order import AFTER_MESSAGES, FREE, RecordTurns, Turn, turn_of
 from tidelog.core.state.partition import PartitionState
-from tidelog.log.command_headers import CAN_WAIT, UNAWAITED, add_new_fields, split_command
+from tidelog.log.command_headers import CAN_WAIT, DECLARED, UNAWAITED, add_new_fields, split_command
 from tidelog.log.link_headers import AFTER_COMMANDS_BYTES
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
@@ -113,6 +113,7 @@ class Intake:
         turns = RecordTurns(state)
         is_forwarded = record.topic != self._commands_topic
         is_awaited = UNAWAITED not in record.headers
+        is_declared = DECLARED in record.headers
         for number, value in enumerate(values):
             index = None if len(values) == 1 else number
             try:
@@ -126,7 +127,7 @@ class Intake:
             turn = turns.of_next(sent)
             is_free = turn is FREE
             if not is_forwarded:
-                command = as_declared(state, sent, given, is_awaited=is_awaited)
+                command = as_declared(state, sent, given, is_awaited=is_awaited, is_declared=is_declared)
             else:  # the partition that has read it first has completed it
                 command = as_sent(sent) if isinstance(sent, Enqueue | PutSchedule) else sent
             if command is not sent and type(command) is Enqueue and turn is not AFTER_MESSAGES:

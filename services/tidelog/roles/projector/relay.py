@@ -9,6 +9,7 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from tidelog.log.command_headers import Header
 from tidelog.log.port import LogMoved, NewRecord, join_commands
 from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog.util.clock import Backoff
@@ -66,13 +67,14 @@ class Relay:
                 await self._backoff.pause(stop)
 
     async def _forward(self, outbox: Outbox, stop: asyncio.Event) -> None:
-        partitions = await self._log.partitions(self._topics.commands)
+        topic = self._topics.commands
+        partitions = await self._log.partitions(topic)
         producer = await self._log.producer()
 
-        async def send(commands: Sequence[tuple[bytes, bytes]]) -> None:
+        async def send(commands: Sequence[tuple[bytes, bytes, tuple[Header, ...]]]) -> None:
             records = (
-                NewRecord(self._topics.commands, partition_of(queue.decode(), partitions), queue, command)
-                for queue, command in commands
+                NewRecord(topic, partition_of(queue.decode(), partitions), queue, command, headers)
+                for queue, command, headers in commands
             )
             await producer.append(join_commands(records), timeout=_APPEND_SECONDS)
 

@@ -1,2 +1,2 @@
 -- Compatible with version 24.
--- `tidelog.enqueue` heeds the declaration of the job type, and takes `without` and `complete`.
+-- `tidelog.enqueue` heeds the declaration of the job type, and takes `without`.

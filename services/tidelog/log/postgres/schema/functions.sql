@@ -865,9 +865,9 @@ END $$;
 -- The schema of the projection. A database with only an outbox has nothing else in it.
 CREATE SCHEMA IF NOT EXISTS tidelog;
 
--- The declarations that may apply to a job, as `declaration_for` in Python chooses them. NULL if none is known: the
--- database may have no tables, or those of another installation.
-CREATE OR REPLACE FUNCTION declarations_of(wire_name text, queue text) RETURNS jsonb[]
+-- The declarations of a wire name, by application. NULL if none is known: the database may have no tables, or those
+-- of another installation.
+CREATE OR REPLACE FUNCTION declarations_of(wire_name text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
 BEGIN
     IF has_table_privilege(to_regclass('tidelog.job_types'), 'SELECT') IS NOT TRUE
@@ -876,65 +876,17 @@ BEGIN
         RETURN NULL;
     END IF;
     RETURN (
-        SELECT coalesce(
-            array_agg(DISTINCT t.declaration::jsonb) FILTER (WHERE t.queue = declarations_of.queue),
-            array_agg(DISTINCT t.declaration::jsonb)
-        )
+        SELECT jsonb_object_agg(t.application, t.declaration::jsonb)
         FROM tidelog.job_types t WHERE t.wire_name = declarations_of.wire_name
     );
 END $$;
 
--- Predicts the declared key of a job where that is its template with the values just as they were sent. NULL in any
--- other case: only `key_texts.py` knows how values are converted and marked, so the engine then derives the key.
-CREATE OR REPLACE FUNCTION plain_key(declaration jsonb, payload json) RETURNS text
-LANGUAGE plpgsql IMMUTABLE SET search_path FROM CURRENT SET jit = off AS $$
-DECLARE
-    literals CONSTANT text[] := regexp_split_to_array(declaration ->> 'key', '\{[^{}]+\}');
-    names CONSTANT text[] := ARRAY(SELECT m[1] FROM regexp_matches(declaration ->> 'key', '\{([^{}]+)\}', 'g') m);
-    separators CONSTANT text :=
-        (SELECT string_agg(left(literal, 1), '') FROM unnest(literals[2:cardinality(names)]) literal);
-    key text := literals[1];
-    texts text := '';
-    free_values integer := 0;  -- those without a fixed length
-    described jsonb;
-    step jsonb;
-    found json;
-    kinds text[];
-    value text;
-BEGIN
-    FOR i IN 1 .. cardinality(names) LOOP
-        described := jsonb_path_query_first(
-            declaration, '$.values[*] ? (@.name == $name)', jsonb_build_object('name', names[i])
-        );
-        found := CASE WHEN described IS NULL THEN payload #> string_to_array(names[i], '.') ELSE payload END;
-        FOR step IN SELECT jsonb_array_elements(described -> 'steps') LOOP
-            found := found #> ARRAY(SELECT jsonb_array_elements_text(step -> 'paths' -> 0));
-        END LOOP;
-        kinds := ARRAY(
-            SELECT CASE WHEN form ? 'rules' THEN 'converted' ELSE form ->> 'kind' END
-            FROM jsonb_array_elements(coalesce(described -> 'forms', '[{"kind": "any"}]')) form
-        );
-        value := found #>> '{}';
-        IF json_typeof(found) = 'string' AND kinds && '{any,str}'
-            OR json_typeof(found) = 'number' AND kinds && '{any,int}' AND value ~ '^(0|-?[1-9][0-9]{0,17})$'
-        THEN
-            free_values := free_values + 1;
-        ELSIF (kinds = '{uuid}' AND value ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$') IS NOT TRUE THEN
-            RETURN NULL;
-        END IF;
-        key := key || value || literals[i + 1];
-        texts := texts || value;
-    END LOOP;
-    IF key !~ '^[A-Za-z0-9._:@+=-]{1,100}$' OR key ~ '@@' OR free_values > 1 AND translate(texts, separators, '') <> texts THEN
-        RETURN NULL;
-    END IF;
-    RETURN key;
-EXCEPTION WHEN data_exception THEN  -- the payload has an escape that Postgres cannot convert
-    RETURN NULL;
-END $$;
-
--- Enqueue a job when this transaction commits. Returns the job's id, or NULL if only the engine can derive it.
--- The engine also applies the other options that the job type declares.
+-- Enqueue a job when this transaction commits. Returns the job's id, or NULL if its type declares the key.
+-- The engine applies all declared options. What it needs for that travels in a header, which the last release ignores.
+--
+-- Python's outbox applies declarations itself. It says so in the setting `tidelog.outbox`, since the function of the
+-- last release would refuse a parameter. That JSON has the record's `headers`, and perhaps what the outbox `asks` for.
+-- If a declaration contains that object, nothing is enqueued, and the result is that of `declarations_of`.
 --
 -- For a new field of jobs, add a parameter at the end of the list, its check, and its place in the command. If its
 -- type has no fixed size, also add it to the first `octet_length`.
@@ -968,8 +920,7 @@ CREATE OR REPLACE FUNCTION tidelog.enqueue(
     cancel_at_deadline boolean DEFAULT false,
     continue_on_failure boolean DEFAULT NULL,
     debounce json DEFAULT NULL,
-    without text[] DEFAULT '{}',
-    complete boolean DEFAULT NULL
+    without text[] DEFAULT '{}'
 ) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
@@ -977,13 +928,12 @@ DECLARE
     random_id CONSTANT text :=
         lpad(to_hex(now_ms()), 12, '0') || '7' || substr(replace(gen_random_uuid()::text, '-', ''), 14);
     named_queue CONSTANT text := enqueue.queue;
-    -- Python's outbox has applied the declaration, and draws such an id.
-    is_complete CONSTANT boolean := coalesce(
-        complete, command_id ~ '^[0-9a-f]{12}7[0-9a-f]{19}$' AND num_nulls(enqueue.queue, enqueue.key) = 0, false
-    );
-    declarations jsonb[];
+    outbox CONSTANT jsonb := nullif(current_setting('tidelog.outbox', true), '')::jsonb;
+    headers text := outbox ->> 'headers';
+    declarations jsonb;
+    candidates jsonb[];
     declared jsonb;
-    is_id_known boolean := true;
+    provisional text[];
     job_id text;
     body text := coalesce(payload::text, 'null');
     max_bytes CONSTANT integer := 1000000;     -- MAX_RECORD_BYTES
@@ -1013,19 +963,39 @@ BEGIN
             problem := format('payload has %s bytes as compact JSON; at most 65536 are allowed', octet_length(body));
         END IF;
     END IF;
-    IF problem IS NULL AND NOT is_complete THEN
-        declarations := declarations_of(enqueue.wire_name, named_queue);
-        declared := declarations[1];
-        IF declared ? 'key' AND enqueue.key IS NULL AND ('key' = ANY(without)) IS NOT TRUE THEN
-            enqueue.key := plain_key(declared, payload);
-            is_id_known := enqueue.key IS NOT NULL;
+    IF outbox IS NOT NULL THEN
+        PERFORM set_config('tidelog.outbox', '', true);
+        IF outbox ? 'asks' THEN
+            declarations := declarations_of(enqueue.wire_name);
+            IF EXISTS (SELECT FROM jsonb_each(declarations) d WHERE d.value @> (outbox -> 'asks')) THEN
+                RETURN declarations::text;
+            END IF;
+        END IF;
+    ELSIF problem IS NULL AND (  -- up to release 0.12.0, Python's outbox is known only by the id that it draws
+        command_id ~ '^[0-9a-f]{12}7[0-9a-f]{19}$' AND num_nulls(named_queue, enqueue.key) = 0
+    ) IS NOT TRUE THEN
+        -- As `declaration_for` in Python.
+        SELECT coalesce(
+            array_agg(DISTINCT d.value) FILTER (WHERE d.value ->> 'queue' = named_queue), array_agg(DISTINCT d.value)
+        ) INTO candidates FROM jsonb_each(declarations_of(enqueue.wire_name)) d;
+        declared := candidates[1];
+        IF named_queue IS NULL AND declared IS NULL THEN
+            provisional := '{queue}';
+        END IF;
+        IF enqueue.key IS NULL AND ('key' = ANY(without)) IS NOT TRUE AND (declared IS NULL OR declared ? 'key') THEN
+            provisional := provisional || '{key}'::text[];
+        END IF;
+        IF provisional IS NOT NULL OR cardinality(without) > 0 THEN
+            headers := json_build_array(json_build_array('new-fields-13', json_strip_nulls(
+                json_build_object('provisional', provisional, 'without', nullif(without, '{}'))
+            )::text));
         END IF;
     END IF;
     enqueue.queue := coalesce(named_queue, declared ->> 'queue', 'default');
     job_id := enqueue.queue || '/' || coalesce(enqueue.key, random_id);
     problem := CASE
         WHEN problem IS NOT NULL THEN problem
-        WHEN cardinality(declarations) > 1 THEN
+        WHEN cardinality(candidates) > 1 THEN
             format('wire_name %L is declared differently by several applications. Name a queue that only one of them has', wire_name)
         WHEN declared @> '{"encrypted": true}' AND body !~ '^\s*\{.*"\$(encrypted|large)"\s*:'
             AND (declared ? 'data_key' OR body !~ '^\s*(null|\{\s*\})\s*$')
@@ -1157,12 +1127,7 @@ BEGIN
     command := convert_to(
         concat(
             '{"type":"enqueue","command_id":', to_json(coalesce(command_id, random_id)),
-            -- An id that was drawn for both fields yields to the declaration. Any other would count as the caller's.
-            CASE WHEN is_id_known OR command_id IS NULL THEN ',"job_id":' || to_json(job_id) END,
-            CASE WHEN NOT is_complete AND (named_queue = 'default' OR NOT is_id_known) THEN
-                ',"queue":' || to_json(enqueue.queue)
-            END,
-            ',"wire_name":', to_json(wire_name), ',"payload":', body,
+            ',"job_id":', to_json(job_id), ',"wire_name":', to_json(wire_name), ',"payload":', body,
             ',"due_time":"' || to_char(due_time AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') || '"',
             ',"parents":' || to_json(nullif(parents, '{}')), ',"mode":' || to_json(nullif(mode, 'OnSuccess')),
             ',"tags":' || nullif(tags::text, '[]'),
@@ -1180,10 +1145,9 @@ BEGIN
             ',"order_key":' || to_json(order_key), ',"expires_in":' || to_json(expires_in),
             CASE WHEN cancel_at_deadline THEN ',"cancel_at_deadline":true' END,
             ',"continue_on_failure":' || to_json(continue_on_failure), ',"debounce":' || debounce,
-            ',"without":' || to_json(nullif(without, '{}')), ',"complete":' || to_json(complete),
             ',"deadline":"' || to_char(deadline AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') || '"', '}'
         ), 'UTF8');
-    bytes := octet_length(command) + octet_length(enqueue.queue);
+    bytes := octet_length(command) + octet_length(concat(enqueue.queue, headers));
     IF bytes > max_bytes THEN
         RAISE EXCEPTION 'the job cannot be enqueued: its command has % bytes; at most % are allowed', bytes, max_bytes
             USING ERRCODE = 'invalid_parameter_value';
@@ -1191,10 +1155,10 @@ BEGIN
 
     PERFORM append(
         NULL, NULL, ARRAY[target], ARRAY[false], ARRAY[convert_to(enqueue.queue, 'UTF8')], ARRAY[command],
-        ARRAY[NULL::bytea]
+        ARRAY[convert_to(headers, 'UTF8')]
     );
     PERFORM notify_at_commit(target);
-    RETURN CASE WHEN is_id_known THEN job_id END;
+    RETURN CASE WHEN declared IS NULL OR provisional IS NULL THEN job_id END;
 END $$;
 
 -- Dashboards may read the schema, but only roles that were granted it may enqueue. The function of an earlier release

@@ -16,9 +16,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from tidelog.client.building.entries import follow_up_entry
 from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, entry_with_payload, follow_up_entry, for_store
+from tidelog.client.building.newjob import NewJob, for_store
+from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.sending.declaring import Declarer
 from tidelog.client.sending.encoding import stored_jobs
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import UnroutableJob
@@ -87,8 +90,14 @@ class AttemptCodec:
     """
 
     def __init__(
-        self, codec: ValueCodec, waits: StoreWaits, grant: Grant, is_stopping: Callable[[], bool]
+        self,
+        codec: ValueCodec,
+        declarer: Declarer,
+        waits: StoreWaits,
+        grant: Grant,
+        is_stopping: Callable[[], bool],
     ) -> None:
+        self._declarer = declarer
         self._codec, self._grant, self._waits, self._is_stopping = codec, grant, waits, is_stopping
         self._key, self.large, self.bound = codec.key, codec.large, codec.bound
         self.is_encrypted = codec.key is not None
@@ -97,12 +106,17 @@ class AttemptCodec:
         self._file: SpooledTemporaryFile[bytes] | None = None
         self._file_lock, self._is_closed = threading.Lock(), False
         self._stand_ins: dict[JsonBytes, tuple[NewJob, bool]] = {}
-        """For each entry whose payload is not final, the follow-up and whether it is large."""
+        """For each entry that is not final, the follow-up and whether it is large."""
 
     @property
     def data_key_id(self) -> str | None:
         """The id of the job's data key once the grant is decoded, or None if the job has no data key."""
         return None if self._key is None or self._key.data_key is None else self._key.id
+
+    @property
+    def has_stand_ins(self) -> bool:
+        """Whether a follow-up needs `encode_success`."""
+        return bool(self._stand_ins)
 
     # Reading
 
@@ -229,6 +243,10 @@ class AttemptCodec:
         await self._patiently(lambda: self._spool(StepValue(name=name, kind=kind, value=reference), value))
         return reference, reference
 
+    async def declared(self, job: NewJob) -> NewJob:
+        """A child or a follow-up as another application declares it. Raises `InvalidCommand`."""
+        return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False)
+
     async def encrypt_child(self, job: NewJob) -> NewJob:
         """Encrypt a child with this job's key, unless it names another. Raises as `Cipher.keys_to_write`."""
         keys = await self._keys_for([job])
@@ -252,8 +270,8 @@ class AttemptCodec:
     ) -> tuple[str, JsonBytes]:
         """The id of a follow-up, and its entry in the report. Raises as `NewJob`.
 
-        `ctx.follow_up` cannot wait for a store. If the payload needs one, the entry has a stand-in of the
-        right size, which `encode_success` replaces.
+        `ctx.follow_up` cannot wait for a store or a declaration. If the job needs one, the entry is a
+        stand-in of about the right size, which `encode_success` replaces.
         """
         request = for_store(job, self.large)
         sent = new = NewJob(request, key=key, **options)
@@ -266,25 +284,27 @@ class AttemptCodec:
         if is_large:  # numbered, since a chunk that is called again gives the same id to another payload
             sent = sent.with_reference(dumps(str(len(self._stand_ins)).zfill(MAX_REFERENCE_BYTES)))
         entry = follow_up_entry(sent)
-        if is_large or used is not own:
+        if is_large or used is not own or self._declarer.needs_lookup(new):
             self._stand_ins[entry] = new, is_large
         return new.job_id, entry
 
     async def encode_success(self, success: Success, *, is_large: bool) -> None:
-        """Store the output if it `is_large`, and give each follow-up its final payload."""
-        keys = await self._keys_for([new for new, _ in self._stand_ins.values()])
+        """Store the output if it `is_large`, and give each follow-up its final entry."""
+        stand_ins = [entry for entry in success.follow_ups if entry in self._stand_ins]
+        jobs = {entry: await self.declared(self._stand_ins[entry][0]) for entry in stand_ins}
+        keys = await self._keys_for(list(jobs.values()))
         if is_large and self.large is not None:
             success.output = await self._patiently(lambda: self._codec.store(success.output))
-        success.follow_ups = tuple([await self._final_entry(entry, keys) for entry in success.follow_ups])
+        final = {entry: await self._final_entry(entry, job, keys) for entry, job in jobs.items()}
+        success.follow_ups = tuple(final.get(entry, entry) for entry in success.follow_ups)
 
-    async def _final_entry(self, entry: JsonBytes, keys: dict[str | None, Key]) -> JsonBytes:
-        if entry not in self._stand_ins:
-            return entry
-        new, is_large = self._stand_ins[entry]
-        payload = (new.encrypted(keys[new.data_key]) if keys else new).command().payload
+    async def _final_entry(self, entry: JsonBytes, job: NewJob, keys: dict[str | None, Key]) -> JsonBytes:
+        job = job.encrypted(keys[job.data_key]) if keys else job
+        _, is_large = self._stand_ins[entry]
         if is_large:
-            payload = await self._patiently(partial(self._codec.store, payload, is_payload=True))
-        return entry_with_payload(entry, payload)
+            store = partial(self._codec.store, job.command().payload, is_payload=True)
+            job = job.with_reference(await self._patiently(store))
+        return follow_up_entry(job, entry)
 
     async def _patiently(self, write: Callable[[], Awaitable[T]]) -> T:
         backoff, grant = Backoff(), self._grant
