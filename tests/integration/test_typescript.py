@@ -10,6 +10,7 @@ from tests.docs.command_line import command_lines, words_of
 from tests.docs.page import starts_role
 from tests.docs.test_pages import page_on_kafka
 from tests.providers.npm import find_packages
+from tests.providers.programs import program
 
 from tidelog_events.codec import REPLIES
 from tidelog_events.transitions import TRANSITION_CLASSES
@@ -27,6 +28,26 @@ import type { KnownReply } from "./Replies.d.ts";
 
 export const attempt = (event: KnownEvent): number => (event.type === "leased" ? event.attempt : 0);
 export const partition = (reply: KnownReply): number => reply.partition;
+"""
+IN_GO = """package tidelog
+
+import (
+    "encoding/json"
+    "testing"
+)
+
+func TestMessages(t *testing.T) {
+    command := EnqueueSendMail{Type: "enqueue", WireName: "send-mail", Payload: PayloadSendMail{To: "ann"}}
+    text, _ := json.Marshal(command)
+    if string(text) != `{"payload":{"to":"ann"},"type":"enqueue","wire_name":"send-mail"}` {
+        t.Fatal(string(text))
+    }
+    var event SucceededSendMail
+    err := json.Unmarshal([]byte(`{"output":"sent","job_tags":["urgent",{"of":"ann"}]}`), &event)
+    if err != nil || event.Output != "sent" || event.JobTags[1].StringMap["of"] != "ann" {
+        t.Fatal(err, event)
+    }
+}
 """
 
 
@@ -72,6 +93,8 @@ def test_the_producer_and_the_subscriber_of_the_manual(kafka, postgres_dsn, fold
         expected = {f"{topic}{name}" for topic, names in MESSAGES.items() for name in names}
         expected |= {"EnqueueSendMail", "PayloadSendMail", "SucceededSendMail"}
         assert expected <= types_in(folder / "tidelog.ts") & types_in(folder / "tidelog.go")
+        (folder / "tidelog_test.go").write_text(IN_GO, encoding="utf-8")
+        succeeds(folder, f"{program('go')} test tidelog.go tidelog_test.go")
 
         succeeds(folder, f"{COMPILE} produce.mts subscribe.mts")
         (folder / "wrong.mts").write_text((folder / "produce.mts").read_text().replace("{ to:", "{ too:"))

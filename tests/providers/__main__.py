@@ -38,6 +38,7 @@ _INSTALLERS: dict[str, Callable[[], None]] = {
     "java": partial(_from_conda_forge, "java", "openjdk"),
     "mvn": partial(install, "maven"),
     **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "postgresql")},
+    "go": partial(install, "golang-go"),
     "ip": partial(install, "iproute2"),
     "chromium": partial(install, "chromium-headless-shell"),
     "nginx": partial(_extract, "nginx", "usr/sbin/nginx"),

@@ -74,7 +74,7 @@ def asyncapi(
         ("replies", reply_schema()),
     ):
         for name, each in document.pop("$defs").items():
-            schemas[f"{topic}.{name}"] = {"title": name, **_adapt(each, topic)}
+            schemas[f"{topic}.{name}"] = {"title": _title(f"{topic}.{name}"), **_adapt(each, topic)}
         schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
     schemas |= _job_schemas([job for job in jobs if not _has_sink(job)], AsWorkersConvert(), "models")
     schemas |= _job_schemas([job for job in jobs if _has_sink(job)], WithAliases(), "sinks")
@@ -101,6 +101,11 @@ def asyncapi(
     if jobs:
         _exclude(commands["enqueue"], [_identity(job) for job in jobs])
         _exclude(events["succeeded"], [_having({"wire_name": {"enum": [job.wire_name for job in jobs]}})])
+    schemas["all"] = {
+        "description": "No message has this schema. It lets a generator make all types from one root.",
+        "type": "object",
+        "properties": {name: _ref(name) for name in schemas if "." in name},
+    }
 
     reply = {"oneOf": [_ref("replies"), _array(_ref("replies"))]}
     replies = {"reply": _message("reply", reply, key={"type": ["string", "null"]})}
