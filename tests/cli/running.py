@@ -33,6 +33,7 @@ SHOP = """\
 import asyncio
 import os
 import time
+from typing import TypedDict
 
 from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Snooze, StrictContext
 
@@ -83,9 +84,13 @@ def hang() -> None:
     time.sleep(1_000_000)
 
 
+class Suffix(TypedDict):
+    words: list[str]
+
+
 @app.job("twice", queue="greetings")
-async def twice(ctx: JobContext, parent: str) -> str:
-    return 2 * str(await ctx.dependency_output(parent))
+async def twice(ctx: JobContext, parent: str, suffix: Suffix = {"words": []}) -> str:
+    return 2 * str(await ctx.dependency_output(parent)) + " ".join(suffix["words"])
 
 
 @app.job("order", queue="greetings")

@@ -27,6 +27,12 @@ def test_a_user_sees_the_types_of_their_queues_and_the_forms_that_they_may_send(
         assert user.get("/job-types/greetings/nap").status_code == 404
 
 
+def test_the_page_of_a_type_shows_the_fields_of_its_models(tab: Page) -> None:
+    tab.goto("/job-types/greetings/twice")
+    expect(tab.locator("main")).to_contain_text("suffix Suffix, optional")
+    expect(tab.locator("h2:has-text('Suffix') + ul")).to_have_text("words array of string")
+
+
 def test_the_form_keeps_what_was_typed_and_enqueues_once(site: Site, tab: Page) -> None:
     tab.goto("/job-types")
     tab.get_by_role("link", name="greet", exact=True).click()

@@ -25,7 +25,7 @@ _TYPE: Final = "/job-types/{queue}/{wire_name:tidelog_text}"
 
 
 class Argument(NamedTuple):
-    """An argument of a job type. `kind` describes its values in a few words."""
+    """An argument of a job type, or a field of a model. `kind` describes its values in a few words."""
 
     name: str
     kind: str
@@ -100,6 +100,7 @@ def _with_form(
         "declared": declared,
         "options": _options(declared.declaration),
         "arguments": _arguments(declared.declaration),
+        "models": _models(declared.declaration),
         "may_enqueue": grants.allows_job_type(Scope.ENQUEUE, queue, declared.wire_name),
         "key": key,
         "typed": typed,
@@ -133,12 +134,24 @@ def _options(declaration: JobTypeDeclaration) -> dict[str, str]:
 
 
 def _arguments(declaration: JobTypeDeclaration) -> list[Argument]:
-    """Workers in other languages may declare any JSON as the schema."""
+    return _members(loads(declaration.arguments_schema))
+
+
+def _models(declaration: JobTypeDeclaration) -> dict[str, list[Argument]]:
+    """The fields of each model that the arguments use, by its name."""
     match loads(declaration.arguments_schema):
+        case {"$defs": dict(models)}:
+            return {name: fields for name, model in models.items() if (fields := _members(model))}
+    return {}
+
+
+def _members(schema: Json) -> list[Argument]:
+    """Workers in other languages may declare any JSON as the schema."""
+    match schema:
         case {"properties": dict(properties), **others}:
             required = others.get("required")
             names = required if isinstance(required, list) else []
-            return [Argument(name, _kind(schema), name in names) for name, schema in properties.items()]
+            return [Argument(name, _kind(each), name in names) for name, each in properties.items()]
     return []
 
 
@@ -150,6 +163,8 @@ def _kind(schema: Json) -> str:
             return " or ".join(map(_kind, choices))
         case {"$ref": str(reference)}:
             return reference.rpartition("/")[2]
+        case {"type": "array", "items": dict(item)}:
+            return f"array of {_kind(item)}"
         case {"format": str(name)} | {"type": str(name)}:
             return name
     return "any"
