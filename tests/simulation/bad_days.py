@@ -163,6 +163,9 @@ class Tables:
 
     wait_for = wait_for_offset
 
+    async def job_types(self, _wire_name):
+        return []
+
     async def schedules(self, _queue):
         assert self.has_projector, "an outdated read"
         return []
