@@ -31,7 +31,7 @@ ALTER TABLE projection_position ADD COLUMN IF NOT EXISTS roster_sequence bigint 
 ALTER TABLE projection_position ADD COLUMN IF NOT EXISTS roster_since timestamptz; -- the tables may lack workers from before this time
 
 -- Each new table gets the grants of those that show the same names, in place of default privileges. Where row security
--- limits the readers of such a table, only its writers get them. Row security without a policy would stop a projector.
+-- or grants by column limit a role, it gets them only if it is a writer. Row security without a policy would stop a projector.
 DO $$
 DECLARE
     statement text;
@@ -39,15 +39,20 @@ BEGIN
     FOR statement IN
         WITH models (added, model) AS (
             VALUES ('roster', 'worker_shares'), ('roster', 'workers'), ('job_types', 'job_counts')
+        ), given AS (
+            SELECT added, relkind, grantee, privilege_type, is_by_column OR relrowsecurity AS is_limited
+            FROM models JOIN pg_class ON oid = to_regclass(model), LATERAL (
+                SELECT relacl, false UNION ALL SELECT attacl, true FROM pg_attribute WHERE attrelid = pg_class.oid
+            ) AS lists (list, is_by_column), aclexplode(list)
         )
         SELECT format('REVOKE ALL ON %s FROM %s', added, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
         FROM models JOIN pg_class ON oid = to_regclass(added), aclexplode(relacl) WHERE grantee <> relowner
         UNION
         SELECT format('GRANT %s ON %s TO %s', privilege_type, added, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
-        FROM models JOIN pg_class ON oid = to_regclass(model), aclexplode(relacl) AS given
-        WHERE (relkind = 'r' OR privilege_type = 'SELECT') AND (NOT relrowsecurity OR EXISTS (
-            SELECT FROM aclexplode(relacl) AS other WHERE other.grantee = given.grantee AND other.privilege_type = 'INSERT'
-        ))
+        FROM given
+        WHERE (relkind = 'r' OR privilege_type = 'SELECT') AND (
+            NOT is_limited OR (added, grantee) IN (SELECT added, grantee FROM given WHERE relkind = 'r' AND privilege_type = 'INSERT')
+        )
         UNION
         SELECT format(
             'GRANT %s (roster_sequence, roster_since) ON projection_position TO %s',
