@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import signal
 import time
@@ -359,7 +360,8 @@ def test_an_observer_that_only_a_worker_has_declared_is_listed_until_it_is_forgo
         worker.expect("serves the queues")  # a new observer gets only the events after this start
         site.enqueue("greet", "watched/a", {"name": "Ann"}, "--timeout", "60")
         site.ended("watched/a")
-    assert "watch is 3 events" in site.run("doctor", "--only", "observers").stdout
+    [behind] = re.findall(r"watch is (\d+) events", site.run("doctor", "--only", "observers").stdout)
+    assert int(behind) >= 3  # those of the job, and some about its worker
     assert site.run("observers", "forget", "watch").exit_code == 0
     assert [each["observer"] for each in site.json("observers")["observers"]] == ["stuck"]
 

@@ -40,7 +40,8 @@ def reported(installation, settings, job_types, awaited, *, is_encrypted):
         up.expect("Tidelog is up")
         with closing(app.sync_client()) as client:
             for name in job_types:
-                client.enqueue(NewJob(name, {"value": VALUE}, key=name))
+                payload = {"values": {"value": VALUE}} if name == "chunk" else {"value": VALUE}
+                client.enqueue(NewJob(name, payload, key=name))
         wait_until(lambda: all(text in file.read_text() for text in awaited))
         up.signal(signal.SIGTERM)
         assert up.end() == 0

@@ -66,7 +66,7 @@ def test_a_token_for_one_queue_gets_pages_that_work(site: Site, stranger: Page, 
     enter(stranger, site.token(f"one-queue-{len(pattern)}", f"view:{pattern}"))
     expect(stranger.locator("h1")).to_have_text("Queues")
     links = stranger.get_by_role("navigation", name="Pages").get_by_role("link")
-    names = ["Jobs", "Upcoming", "Queues", "Schedules"]
+    names = ["Jobs", "Upcoming", "Queues", "Job types", "Schedules"]
     expect(links).to_have_text(names)
     errors: list[Exception] = []
     stranger.on("pageerror", lambda error: errors.append(error))

@@ -258,7 +258,8 @@ def documents():
     assert CliRunner().invoke(command_line, ["init"]).exit_code == 0
     surface = {}
     with _up():
-        _run(f"enqueue echo --queue orders --key later --delay 3600 --timeout {SECONDS}")
+        misfit = '--payload {"text":1}'  # so that `check` has a finding
+        _run(f"enqueue echo --queue orders --key later {misfit} --delay 3600 --timeout {SECONDS}")
         _run("enqueue decline --queue billing --key declined --payload {}")
         _until(lambda: any(observer["dead_letters"] for observer in _run("observers")["observers"]))
         _until(lambda: len(_run("schedules")["schedules"]) == 2)
