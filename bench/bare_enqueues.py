@@ -32,7 +32,7 @@ from tidelog_events.identity import CLIENT_PREFIX, ClientId, CommandId, Partitio
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import dumps
 
-_ROUNDS, _JOBS = 3, 10_000
+_ROUNDS, _JOBS = 5, 10_000
 _CLIENT = ClientId(CLIENT_PREFIX + random_key(Instant(0), bytes(7)))
 
 app = App()
