@@ -244,6 +244,8 @@ def test_sql_returns_the_id_of_the_job_or_none(site: Site, producer: App, events
         [own] = connection.execute(query, ['{"tenant": "sql", "order": 1}']).fetchone()
     assert job_id == created(events, payload)
     assert events.first(type="enqueued", job_id=own)["concurrency_key"] == "sql"
+    headers = values_of(site, "commands").partition(b"after-the-outbox")[2].partition(b")]")[0]
+    assert b'{"complete":false}' in headers  # so no drawn id can pass for that of a Python client
     assert in_sql(site, "ship", payload | {"to": "graz"}) is None
     assert created(events, payload | {"to": "graz"}).startswith("billing/ship-0b0e3f0a")
 

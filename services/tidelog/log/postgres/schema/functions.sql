@@ -985,9 +985,10 @@ BEGIN
         IF enqueue.key IS NULL AND ('key' = ANY(without)) IS NOT TRUE AND (declared IS NULL OR declared ? 'key') THEN
             provisional := provisional || '{key}'::text[];
         END IF;
-        IF provisional IS NOT NULL OR cardinality(without) > 0 THEN
+        -- One `random_id` in a million has the checksum by which an engine knows the commands of old Python clients.
+        IF command_id IS NULL OR provisional IS NOT NULL OR cardinality(without) > 0 THEN
             headers := json_build_array(json_build_array('new-fields-13', json_strip_nulls(
-                json_build_object('provisional', provisional, 'without', nullif(without, '{}'))
+                json_build_object('complete', false, 'provisional', provisional, 'without', nullif(without, '{}'))
             )::text));
         END IF;
     END IF;
