@@ -57,7 +57,7 @@ async def write_ended_jobs(log: Log, topics: Topics, queue: str, count: int) -> 
     play(enqueue(f"{queue}/0", payload={"order": "x" * 80}))
     play(claim(queue, "w"))
     play(report("w", success(f"{queue}/0", output={"sent": 1})))
-    [(_, value)] = take_changes(state)
+    value = dict(take_changes(state))[f"{queue}/0"]
     job = orjson.loads(value or b"")
     producer = await log.producer()
     for begin in range(0, count, _APPENDED):

@@ -9,6 +9,7 @@ from tests.projections.story import JOB, Story, at_start, batch_of
 from tests.projections.tables import Tables
 
 from tidelog.roles.projector import rebuild
+from tidelog_events.transitions import JobTransition
 from tidelog_postgres.migration import ensure_schema
 from tidelog_postgres.statements import execute_rows, insert
 from tidelog_projections.projection import Projection
@@ -30,6 +31,10 @@ def short_job():
     return story
 
 
+def transitions(story):
+    return [transition_row(event) for event in story.events if isinstance(event, JobTransition)]
+
+
 async def history(projection, job_id=JOB):
     return [astuple(step) for step in await projection.history(job_id)]
 
@@ -48,9 +53,9 @@ async def test_only_steps_that_the_row_cannot_show_are_stored(projection, tables
     story.do("reschedule", job_id="default/late")
     for event in story.events:  # each from its row
         await Projection(projection.postgres).apply(batch_of([event]))
-    assert await history(projection) == [transition_row(event) for event in story.events[:3]]
-    assert await history(projection, "default/odd") == [transition_row(event) for event in story.events[3:6]]
-    assert await history(projection, "default/late") == [transition_row(story.events[6])]
+    assert await history(projection) == transitions(story)[:3]
+    assert await history(projection, "default/odd") == transitions(story)[3:6]
+    assert await history(projection, "default/late") == [transitions(story)[6]]
     assert await tables.tuples(STORED) == [("default/odd", "enqueued"), ("default/odd", "cancelled")]
 
     await tables.rows("SET enable_seqscan = off")
@@ -74,7 +79,7 @@ async def test_a_projector_does_not_read_back_the_jobs_that_it_has_written(dsn):
 
 async def test_an_upgrade_keeps_steps_and_grants_and_the_view_takes_deletes(postgres_dsn):
     story, role = short_job(), f"reader_{uuid4().hex}"
-    enqueued, leased, succeeded = map(transition_row, story.events)
+    enqueued, leased, succeeded = transitions(story)
     old_insert = insert("job_transitions", TRANSITION_COLUMNS, "DO NOTHING")
     async with Tables.of(postgres_dsn) as tables:
         await create_tables_of_0_2_0(tables)
@@ -136,5 +141,5 @@ async def test_a_view_of_a_user_gets_all_steps_and_a_rebuild_without_it_saves_sp
             assert await tables.tuples("TABLE public.report") == [("enqueued",), ("leased",), ("succeeded",)]
             await tables.rows("DROP VIEW public.report")
             await rebuild(await log_of(story), TOPICS, projection, clock=at_start)
-            assert await history(projection) == [transition_row(event) for event in story.events]
+            assert await history(projection) == transitions(story)
             assert await tables.tuples(STORED) == []

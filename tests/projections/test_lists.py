@@ -170,7 +170,7 @@ async def test_due_jobs_come_in_the_order_in_which_workers_get_them(projection: 
     for each in due_jobs:
         ahead = (await projection.diagnose(each.job_id)).ahead
         assert ahead == due_jobs.index(each), each.job_id
-    granted = [event.record_key for event in story.claim("mail", max_jobs=10)]
+    granted = [event.record_key for event in story.claim("mail", max_jobs=10) if event.TYPE == "leased"]
     assert [job.job_id for job in due_jobs] == granted
     assert first_two == due_jobs[:2]
     everywhere = await projection.read(upcoming.due, story.state.now)
