@@ -156,7 +156,7 @@ async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
         )
     described, internal = (
         relations(),
-        {"schema_version", "worker_shares", "step_notes", "job_values", "earlier_queue_stats"},
+        {"schema_version", "worker_shares", "roster", "step_notes", "job_values", "earlier_queue_stats"},
     )
     assert set(described) == {row["table_name"] for row in columns} - internal - {"stored_transitions"}
     described["stored_transitions"] = described["job_transitions"]
