@@ -84,11 +84,13 @@ def test_a_waiting_suspect_does_not_start_after_a_stop_or_its_cancellation(outco
     assert (sim.started, sim.reported) == ([], [("q/a", outcome)])
 
 
-def test_claims_do_not_pause_for_suspects_that_have_attempts_left():
+def test_claims_pause_only_for_the_head_start_of_others_if_a_suspect_has_attempts_left():
     sim = Simulation()
     (job := suspect(sim, "a")).attempt = 3
     sim.grant(sim.claim(), job)
     assert sim.started == [job]
+    assert not sim.last_watches
+    sim.advance(0.25)
     sim.announce()
     assert sim.claim().wait_seconds == 0
 
@@ -117,6 +119,7 @@ def test_healthy_jobs_of_a_worker_that_was_killed_twice_run_together(max_expirie
         job.retry, job.expired, job.attempt = RetryPolicy(max_attempts=1, max_expiries=max_expiries), 2, 3
     sim.grant(sim.claim(), *jobs[:2])
     assert (sim.started, sim.reports) == (jobs[:2], [])
+    sim.advance(0.25)
     sim.offer(jobs[2])
     assert (sim.started, sim.reports) == (jobs[2:], [])
 

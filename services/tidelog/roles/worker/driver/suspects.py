@@ -7,8 +7,8 @@ its process releases all other suspects, since any of them may be the poison job
 
 A suspect loses an attempt even if it is only leased when the process dies, and the long poll of a dead
 process is still granted jobs. So the chosen ones start when the engine has the others back and no claim is
-open, and no long poll is sent while they run. If a suspect cannot afford another loss, the process also
-claims nothing for a moment.
+open, and no long poll is sent while they run. The process also claims nothing for a moment, so that idle
+workers get the other suspects. That moment is longer if a suspect cannot afford another loss.
 """
 
 from math import inf
@@ -25,6 +25,8 @@ from tidelog_events.bounds import SUSPECT_SECONDS
 from tidelog_events.instants import Instant, from_seconds, later
 from tidelog_events.replies import Grant
 
+_YIELD_SECONDS: Final = 0.25
+"""Longer than the head start of the other workers that the engine has told of due jobs."""
 _QUIET_SECONDS: Final = 5.0
 """Most crashes come soon. A longer pause of the claims would let one long job block its process."""
 _PROBATION_SECONDS: Final = 600.0
@@ -49,7 +51,7 @@ class Suspects:
         self._lease_seconds = lease_seconds
         self._leased: list[LeaseKey] = []
         self._starts_at = inf
-        self._quiet_seconds = 0.0
+        self._quiet_seconds = _YIELD_SECONDS
         self._runs_alone = False
         self._last_due = -inf
         self.chosen: list[LeaseKey] = []
