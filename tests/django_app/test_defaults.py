@@ -67,7 +67,8 @@ assert "orders.jobs" not in sys.modules
 connection, job = Mock(["execute"]), ("ship", {"address": "Elm Street"})
 arguments = [NewJob(*job, queue="shipping")] if sys.argv[1:] else job
 print(outbox.enqueue(connection, *arguments).partition("/")[0])
-outbox.enqueue(connection, "foreign", {"address": "Elm Street"})
+connection.execute.return_value.one.return_value = ["default/a"]  # the database knows no such job type
+outbox.enqueue(connection, "foreign", {"address": "Elm Street"}, key="a")
 print(["Elm Street" in str(call.args[1]) for call in connection.execute.call_args_list])
 """
 JOBS = """

@@ -66,6 +66,8 @@ async def leave_half_done(seed):
 
 
 def resumed(seed, stored):
+    from tidelog.testing.announcement import announce  # earlier releases lack it
+
     world = new_world(seed, start=to_datetime(stored["now"]))
     world.effects += map(tuple, stored["effects"])
     partitions = partitions_of(world)
@@ -74,6 +76,7 @@ def resumed(seed, stored):
         partitions[state.partition] = restore(pairs, state.partition, 2, state.retention).state
     for event in stored["events"]:
         world.h._ledger.append(decode_transition(event.encode()))  # noqa: SLF001
+    announce(world.h._simulation.engine, world.h._app, None)  # noqa: SLF001  the state lacks the worker
     return world
 
 

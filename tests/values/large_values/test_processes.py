@@ -389,9 +389,11 @@ import os
 from unittest.mock import Mock
 from tidelog import App, outbox
 
+connection = Mock(["execute"])
+connection.execute.return_value.one.return_value = ["default/a"]
 before = len(os.listdir("/dev/fd"))
 for _ in range(30):
-    outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000}, app=App())
+    outbox.enqueue(connection, "any", {"text": "x" * 100_000}, key="a", app=App())
 assert len(os.listdir("/dev/fd")) < before + 30
 """
 
@@ -418,8 +420,10 @@ ended, asyncio.run = [], end_slowly
 atexit.register(lambda: print(len(ended)))  # before the import, so that it runs last
 
 from tidelog import App, outbox
-outbox.enqueue(Mock(["execute"]), "any", app=App())  # its imports would outlast the thread
-outbox.enqueue(Mock(["execute"]), "any", {"text": "x" * 100_000}, app=App())
+connection = Mock(["execute"])
+connection.execute.return_value.one.return_value = ["default/a"]
+outbox.enqueue(connection, "any", key="a", app=App())  # its imports would outlast the thread
+outbox.enqueue(connection, "any", {"text": "x" * 100_000}, key="a", app=App())
 """
 
 
