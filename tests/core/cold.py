@@ -3,7 +3,8 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from tidelog.core.changelog import decode_job, is_job_key, take_changes
+from tidelog.core.changelog import decode_job, take_changes
+from tidelog.core.entries import is_job_key
 from tidelog.core.installation import Installation
 from tidelog.core.state.partition import NO_LIMIT
 from tidelog_events.instants import LAST_INSTANT

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import cast
 
 from tidelog.core.changelog import (
-    POSITION_KEY,
     InputPositions,
     Restored,
     dirty_range,
@@ -16,6 +15,7 @@ from tidelog.core.changelog import (
     take_changes,
 )
 from tidelog.core.decision import Decision
+from tidelog.core.entries import POSITION_KEY
 from tidelog.core.state.checkpoint import collect_deferred
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention

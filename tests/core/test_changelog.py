@@ -20,8 +20,9 @@ from tests.core.playing import (
 )
 from tests.core.stored import StoredPartition, events_of
 
-from tidelog.core.changelog import InputPositions, UnreadableState, decode_job, restore, take_changes
+from tidelog.core.changelog import InputPositions, decode_job, restore, take_changes
 from tidelog.core.decide import decide, fire_timers, receive
+from tidelog.core.entries import UnreadableState
 from tidelog.core.messages import LinkParent
 from tidelog.core.state.entities import Job
 from tidelog.core.state.retention import Retention

@@ -6,8 +6,8 @@ from tests.core.playing import claim, enqueue, pause, put_schedule, report, succ
 from tests.core.stored import ArchivedPartition, StoredPartition
 
 from tidelog.core import entry_versions
-from tidelog.core.changelog import UnreadableState
 from tidelog.core.decide import decide
+from tidelog.core.entries import UnreadableState
 from tidelog.core.entry_versions import Feature
 from tidelog.core.state.entities import Job, QueueSettings
 from tidelog.core.state.keys import KeyEntry

@@ -5,7 +5,6 @@ from tests.core import playing
 from tests.core.test_remote_parents import CHILD, OTHER_PARENT, PARENT, PARTITIONS, Partitions
 
 from tidelog.core.changelog import (
-    POSITION_KEY,
     InputPositions,
     Origin,
     awaited_parents,
@@ -16,6 +15,7 @@ from tidelog.core.changelog import (
     rewound,
     saved_position,
 )
+from tidelog.core.entries import POSITION_KEY
 from tidelog.core.messages import LinkParent
 from tidelog_events.states import JobState
 

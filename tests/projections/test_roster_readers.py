@@ -8,7 +8,7 @@ from tests.projections.story import PARTITION, START, Story, at_start, batch_of
 from tests.providers.waiting import until
 
 from tidelog import App, DefinitionError, Settings, job_type
-from tidelog.core.changelog import POSITION_KEY
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.roster import verified
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.roles.engine import Engine

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 from tests.releases.stored import RELEASES
 
-from tidelog.core.changelog import POSITION_KEY, _decode, _Position, is_job_key
+from tidelog.core.changelog import _decode, _Position
+from tidelog.core.entries import POSITION_KEY, is_job_key
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.wire import decode, encode
 

@@ -25,7 +25,8 @@ from tests.simulation.sagas import features_of
 from tests.simulation.waits import Waits
 from tests.torture.audit import Audit
 
-from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
+from tidelog.core.changelog import dirty_range, positions_in
+from tidelog.core.entries import POSITION_KEY
 from tidelog.observer.dead_letters import DeadLetter
 from tidelog_events.codec import decode_transition, values_in
 from tidelog_events.identity import is_generated, partition_of, queue_of

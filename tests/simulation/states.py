@@ -10,7 +10,8 @@ from tests.core.stored import delayed_events
 from tests.simulation.machine import replaced
 from tests.simulation.roster import differences_of_roster
 
-from tidelog.core.changelog import _AS_BUCKETS, POSITION_KEY, _Bucket, decode_job, is_job_key, restore
+from tidelog.core.changelog import _AS_BUCKETS, _Bucket, decode_job, restore
+from tidelog.core.entries import POSITION_KEY, is_job_key
 from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, id_digest
 from tidelog.core.state.journal import Journal

@@ -1,12 +1,9 @@
 """Writes the changed entities of a partition to its changelog, and rebuilds the state from there.
 
-The key of an entry is the key of the entity, after the prefix of its table. Jobs and queue settings have no
-prefix: only job ids contain a slash, and no queue name begins with one of the prefixes.
-`entry_versions.py` explains which entries of later releases are refused.
+`entries.py` reads single entries, and `entry_versions.py` explains which ones of later releases are refused.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from sys import intern
@@ -15,7 +12,20 @@ from zlib import crc32
 
 import msgspec
 
-from tidelog.core.entry_versions import NewerEntry, encode_entry, understood, unknown_kind, without_version
+from tidelog.core.entries import (
+    ANY_JOB,
+    AS_BUCKETS,
+    POSITION_KEY,
+    as_bucket,
+    checked_entry,
+    decode_entry,
+    decode_unchecked,
+    from_bucket,
+    is_job_key,
+    newer_entry,
+    queue_of_entry,
+)
+from tidelog.core.entry_versions import encode_entry, unknown_kind, without_version
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.messages import LinkParent, StartChild
 from tidelog.core.state.archive import Archive
@@ -31,32 +41,14 @@ from tidelog.core.state.entities import (
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog_events.cron import BUNDLED, ZoneDatabase
-from tidelog_events.errors import TidelogError
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import JobEvent
-from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
+from tidelog_events.wire import Message
 
-POSITION_KEY: Final = "@position"
-ANY_JOB: Final = "queue/job"
-"""A placeholder key for the entry of a job. `restore` takes the id from the entry."""
-_SUBJECTS: Final = {
-    "%": "the schedule",
-    "=": "the concurrency key",
-    "~": "the rate of the concurrency key",
-    "?": "the pending enqueue of",
-    REMOTE_DEPENDENTS: "the dependency",
-}
-"""What users know an entry as, by the prefix of its key."""
-_AS_BUCKETS: Final = {"~@": "the worker", "~&": "the declaration", "~$": "the job type"}
-"""The same for the entries that are stored as a `_Bucket`."""
 _REMEMBERED_MARKS: Final = 1_000
 _SKIPPED_NUMBERS: Final = 1_000_000_000
-
-
-class UnreadableState(TidelogError):
-    """This release cannot read an entry of the changelog."""
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -207,32 +199,11 @@ def take_changes(state: PartitionState) -> list[Change]:
             entity = table.get(key)
             assert type(entity) is not ColdJob  # noqa: S101  its entry would lose the payload
             value = None if entity is None else encode_entry(entity)
-            if value is not None and table.prefix in _AS_BUCKETS:
-                value = _as_bucket(f"{table.prefix[1:]}{key}", value)
+            if value is not None and table.prefix in AS_BUCKETS:
+                value = as_bucket(f"{table.prefix}{key}", value)
             changes.append(Change(f"{table.prefix}{key}", value))
         table.changed.clear()
     return changes
-
-
-class _Bucket(Message, tag_field="version", tag=1):
-    """The form in which the entries of the roster and of declarations are stored.
-
-    No user chooses them, so 0.12.0 must start with them. But it takes an entry of an unknown kind for the
-    settings of a queue, and its rebuild would list that queue. So they look like the full token bucket of a
-    concurrency key, which that release deletes at once.
-    """
-
-    name: str
-    limit: int = 1
-    window: int = 1
-    burst: int = 1
-    units: int = 1_000_000
-    at: Instant = Instant(0)
-    entry: msgspec.Raw
-
-
-def _as_bucket(name: str, entry: bytes) -> bytes:
-    return encode(_Bucket(name=name, entry=msgspec.Raw(entry)))
 
 
 def position_change(state: PartitionState, positions: InputPositions) -> Change:
@@ -264,7 +235,7 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
     raw = entries.get(POSITION_KEY)
     if raw is None:
         return None
-    position = _decode(_Position, POSITION_KEY, raw)
+    position = decode_entry(_Position, POSITION_KEY, raw)
     return InputPositions(position.commands, position.links)
 
 
@@ -285,19 +256,19 @@ class SavedPosition:
 
 def saved_position(raw: bytes) -> SavedPosition:
     """Decode a position entry. Raises `UnreadableState`."""
-    position = _decode(_Position, POSITION_KEY, raw)
+    position = decode_entry(_Position, POSITION_KEY, raw)
     progress = position.commands + position.links, position.decided, dirty_range(raw).start
     return SavedPosition(position.sequence, position.now, progress, position.inputs)
 
 
 def keeps_roster(raw: bytes) -> bool:
     """Whether the engine that wrote a position entry writes the roster's events. Raises `UnreadableState`."""
-    return _decode(_Position, POSITION_KEY, raw).is_roster_whole is not None
+    return decode_entry(_Position, POSITION_KEY, raw).is_roster_whole is not None
 
 
 def origin_in(raw: bytes) -> Origin | None:
     """The origin in a position entry. Raises `UnreadableState`."""
-    return _decode(_Position, POSITION_KEY, raw).origin
+    return decode_entry(_Position, POSITION_KEY, raw).origin
 
 
 def dirty_range(raw: bytes) -> range:
@@ -306,7 +277,7 @@ def dirty_range(raw: bytes) -> range:
     Args:
         raw: the position entry.
     """
-    position = _decode(_Position, POSITION_KEY, raw)
+    position = decode_entry(_Position, POSITION_KEY, raw)
     first = position.sequence if position.first_dirty is None else position.first_dirty
     return range(first, position.sequence)
 
@@ -322,7 +293,7 @@ def continues(raw: bytes, earlier: bytes, offset: int = 0) -> bool:
     It does not if the log was replaced or restored from a backup in the meantime. If the log has lost only
     transactions without events, the offset alone shows that. It may also be False after several takeovers.
     """
-    position, before = (_decode(_Position, POSITION_KEY, text) for text in (raw, earlier))
+    position, before = (decode_entry(_Position, POSITION_KEY, text) for text in (raw, earlier))
     if not (before.terms and position.terms):
         return False
     term, _ = before.terms[-1]
@@ -348,12 +319,12 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
     changed: dict[str, bytes] = {}
     for key, raw in entries.items():
         if key.startswith(REMOTE_DEPENDENTS):
-            dependent = _decode(RemoteDependent, key, raw)
+            dependent = decode_entry(RemoteDependent, key, raw)
             if dependent.until is not None:
                 dependent.until = commands_end
                 changed[key] = encode_entry(dependent)
     if POSITION_KEY in entries:
-        position = _decode(_Position, POSITION_KEY, entries[POSITION_KEY])
+        position = decode_entry(_Position, POSITION_KEY, entries[POSITION_KEY])
     else:
         position = _Position(sequence=Sequence(0), now=Instant(0), commands=0, links=0, next_pending_number=0)
     position.commands, position.links = positions.commands, positions.links
@@ -369,7 +340,7 @@ def rewound(entries: Mapping[str, bytes]) -> dict[str, bytes]:
     Other partitions may remember pending enqueues from the lost transactions, so their numbers are not used
     again.
     """
-    position = _decode(_Position, POSITION_KEY, entries[POSITION_KEY])
+    position = decode_entry(_Position, POSITION_KEY, entries[POSITION_KEY])
     position.next_pending_number += _SKIPPED_NUMBERS
     position.decided = 0
     return {**entries, POSITION_KEY: encode_entry(position)}
@@ -385,7 +356,7 @@ def awaited_parents(entries: Mapping[str, bytes], partition: int, partitions: in
         if is_job_key(key) and (job := decode_job(raw)).state is JobState.AWAITING_PARENT:
             child_id, number, parents = job.job_id, job.pending_number, list(job.open_parents)
         elif key.startswith("?"):
-            pending = _decode(PendingEnqueue, key, raw)
+            pending = decode_entry(PendingEnqueue, key, raw)
             child_id, number = pending.job_id, pending.number
             parents = [one for one, known in pending.parents.items() if known is None or known.is_open]
         else:
@@ -409,31 +380,20 @@ def awaited_children(entries: Mapping[str, bytes]) -> Iterator[StartChild]:
                 yield StartChild(caller=job.as_caller(name, child.began), child_id=child.job_id)
 
 
-def is_job_key(key: str) -> bool:
-    """Whether the entry with this key is a job."""
-    return "/" in key and (key[0].isalnum() or key[0] in "._-")
-
-
 def misplaced_queue(keys: Iterable[str], partition: int, partitions: int) -> str | None:
     """The first queue in these record keys that belongs to another partition, or None."""
-    queues = dict.fromkeys(filter(None, map(_queue_in, keys)))
+    queues = dict.fromkeys(filter(None, map(queue_of_entry, keys)))
     return next((queue for queue in queues if partition_of(queue, partitions) != partition), None)
-
-
-def _queue_in(key: str) -> str | None:
-    """The queue that the key of a job, a schedule or a queue's settings names. None for other entries."""
-    key = key.removeprefix("%")
-    return key.partition("/")[0] if key and (key[0].isalnum() or key[0] in "._-") else None
 
 
 def decode_job(raw: bytes) -> Job:
     """Decode the value of a job's entry. Raises `UnreadableState`."""
-    return _decode(Job, ANY_JOB, raw)
+    return decode_entry(Job, ANY_JOB, raw)
 
 
 def decode_index(raw: bytes) -> JobIndex:
     """Decode only the `JobIndex` of a job's entry. Raises `UnreadableState`."""
-    return _decode_unchecked(JobIndex, ANY_JOB, without_version(raw))
+    return decode_unchecked(JobIndex, ANY_JOB, without_version(raw))
 
 
 @dataclass(frozen=True, slots=True)
@@ -473,17 +433,17 @@ def restore(
             position = _restore_position(state, value)
             positions, is_roster_whole = position.inputs, position.is_roster_whole
             continue
-        if key[:2] in _AS_BUCKETS:
+        if key[:2] in AS_BUCKETS:
             table = by_prefix[key[:2]]
-            entity = _decode(table.cls, key, bytes(_decode_unchecked(_Bucket, key, value).entry))
+            entity = decode_entry(table.cls, key, from_bucket(key, value))
             table[table.key(entity)] = entity
             continue
-        if key[0] not in by_prefix and _queue_in(key) is None:
-            raise _refusal(key, value, unknown_kind(value))
+        if key[0] not in by_prefix and queue_of_entry(key) is None:
+            raise newer_entry(key, value, unknown_kind(value))
         without_prefix: Table[Any, Any] = state.jobs if is_job_key(key) else state.settings
         table = by_prefix.get(key[0], without_prefix)
         is_archived = table is state.jobs and archive is not None
-        entity = _decode_cold(key, value) if is_archived else _decode(table.cls, key, value)
+        entity = _decode_cold(key, value) if is_archived else decode_entry(table.cls, key, value)
         table[table.key(entity)] = entity
     state.dirty.recover(list(events))
     _rebuild_indexes(state)
@@ -495,68 +455,21 @@ def restore(
 
 def _decode_cold(key: str, raw: bytes) -> Job | ColdJob:
     """Decode only the indexed fields of a job, unless it is leased."""
-    raw = _understood(Job, key, raw)
-    job = _decode_unchecked(ColdJob, key, raw)
+    raw = checked_entry(Job, key, raw)
+    job = decode_unchecked(ColdJob, key, raw)
     job.queue = QueueName(intern(job.queue))
     job.wire_name = intern(job.wire_name)
-    return _decode_unchecked(Job, key, raw) if job.state is LEASED else job
+    return decode_unchecked(Job, key, raw) if job.state is LEASED else job
 
 
 def _restore_position(state: PartitionState, raw: bytes) -> _Position:
-    position = _decode(_Position, POSITION_KEY, raw)
+    position = decode_entry(_Position, POSITION_KEY, raw)
     state.sequence = position.sequence
     state.now = position.now
     state.next_pending_number = position.next_pending_number
     state.terms = position.terms
     state.schedule_index.release = position.zones
     return position
-
-
-def _decode(cls: type[MessageT], key: str, raw: bytes) -> MessageT:
-    return _decode_unchecked(cls, key, _understood(cls, key, raw))
-
-
-def _understood(cls: type[Message], key: str, raw: bytes) -> bytes:
-    try:
-        return understood(cls, raw)
-    except NewerEntry as error:
-        raise _refusal(key, raw, str(error)) from None
-
-
-def _decode_unchecked(cls: type[MessageT], key: str, raw: bytes) -> MessageT:
-    try:
-        return decode(cls, raw)
-    except Unreadable as error:
-        raise UnreadableState(
-            f"cannot read {_subject(key, raw)} in the state topic ({error}). Run the release that wrote it, "
-            "or a later one"
-        ) from None
-
-
-def _refusal(key: str, raw: bytes, unknown: str) -> UnreadableState:
-    return UnreadableState(
-        f"a later release has stored {_subject(key, raw)} with {unknown}. This release would run without "
-        "that, so it stops. Run the later release again, and remove that there before you go back"
-    )
-
-
-class _AnyJob(Message):
-    job_id: str
-
-
-def _subject(key: str, raw: bytes) -> str:
-    """What an entry is about, for a message."""
-    if key == POSITION_KEY:
-        return "the position"
-    if key[:2] in _AS_BUCKETS:
-        return f"{_AS_BUCKETS[key[:2]]} {key[2:]}"
-    if key[0] in _SUBJECTS:
-        return f"{_SUBJECTS[key[0]]} {key[1:]}"
-    if not is_job_key(key):
-        return f"the entry {key}" if _queue_in(key) is None else f"the queue {key}"
-    with suppress(Unreadable):
-        key = decode(_AnyJob, raw).job_id
-    return "a job" if key == ANY_JOB else f"the job {key}"
 
 
 def _rebuild_indexes(state: PartitionState) -> None:

@@ -6,7 +6,8 @@ from zlib import crc32
 
 import msgspec
 
-from tidelog.core.changelog import POSITION_KEY, InputPositions, saved_position
+from tidelog.core.changelog import InputPositions, saved_position
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.lag import LOG_TIMEOUT, sequence_and_time
 from tidelog.inspection.origin import ForeignState
 from tidelog.log.epochs import EpochLog

@@ -6,7 +6,8 @@ count select. So it is wrong in a copy of the topics, and after partitions were 
 
 from typing import Final
 
-from tidelog.core.changelog import POSITION_KEY, Origin, misplaced_queue, origin_in
+from tidelog.core.changelog import Origin, misplaced_queue, origin_in
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Isolation, Log, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values

@@ -41,7 +41,7 @@ async def with_rosters(log: Log, topics: Topics, partitions: Iterable[Partition]
 async def _position_entries(
     log: Log, topics: Topics, partitions: Iterable[Partition]
 ) -> dict[Partition, bytes]:
-    from tidelog.core.changelog import POSITION_KEY
+    from tidelog.core.entries import POSITION_KEY
 
     states = [TopicPartition(topics.state, partition) for partition in partitions]
     newest = await newest_records(log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())

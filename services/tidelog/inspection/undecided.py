@@ -95,7 +95,8 @@ class UndecidedWrites:
         self._settled |= settled
 
     async def _position(self, log: Log, inputs: list[TopicPartition]) -> _EnginePosition:
-        from tidelog.core.changelog import POSITION_KEY, positions_in  # it imports most of the core
+        from tidelog.core.changelog import positions_in
+        from tidelog.core.entries import POSITION_KEY  # it imports most of the core
 
         state, key = TopicPartition(self._topics.state, inputs[0].partition), POSITION_KEY.encode()
         record = await log.look_up(state, await log.end_offset(state) - 1)

@@ -15,7 +15,8 @@ from tests.providers.waiting import until
 from tests.roles.engine.house import House
 from tests.roles.engine.test_takeover import killed
 
-from tidelog.core.changelog import POSITION_KEY, saved_position
+from tidelog.core.changelog import saved_position
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.origin import ForeignState
 from tidelog.log.port import NewRecord, TopicPartition
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
-from tidelog.core.changelog import POSITION_KEY
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.shortage import Shortage
 from tidelog.log.port import LogError

@@ -9,7 +9,8 @@ from typing import Final
 
 from tidelog.admin.doctor.capacity import find_shortages
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
-from tidelog.core.changelog import POSITION_KEY, restore
+from tidelog.core.changelog import restore
+from tidelog.core.entries import POSITION_KEY
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.lag import LOG_TIMEOUT, held_back
 from tidelog.inspection.origin import ids_by_topic, is_replaced

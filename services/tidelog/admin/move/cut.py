@@ -14,7 +14,8 @@ from typing import Final
 from zlib import crc32
 
 from tidelog.admin.move.copying import records_of
-from tidelog.core.changelog import POSITION_KEY, InputMark, SavedPosition, saved_position
+from tidelog.core.changelog import InputMark, SavedPosition, saved_position
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.lag import sequence_and_time
 from tidelog.log.port import Log, Record, TopicMismatch, TopicPartition
 from tidelog.log.topics import Topics

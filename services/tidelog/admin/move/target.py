@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from tidelog.admin.move.copying import APPEND_SECONDS, chunks, differs
-from tidelog.core.changelog import POSITION_KEY, SavedPosition, continues, origin_in, saved_position
+from tidelog.core.changelog import SavedPosition, continues, origin_in, saved_position
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Isolation, LogNotMoved, NewRecord, TopicMismatch, TopicPartition
 from tidelog.log.postgres.moving import MovingLog

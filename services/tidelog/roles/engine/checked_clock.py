@@ -10,7 +10,8 @@ import time
 from contextlib import suppress
 from math import inf
 
-from tidelog.core.changelog import POSITION_KEY, saved_position
+from tidelog.core.changelog import saved_position
+from tidelog.core.entries import POSITION_KEY
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
 from tidelog.log.tail import newest_records

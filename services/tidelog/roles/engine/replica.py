@@ -14,7 +14,8 @@ from typing import Final, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from tidelog.core.changelog import POSITION_KEY, Origin, continues, origin_in
+from tidelog.core.changelog import Origin, continues, origin_in
+from tidelog.core.entries import POSITION_KEY
 from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Log, LogError
 from tidelog.log.tail import newest_records

@@ -30,16 +30,8 @@ from typing import Any, Final, TypeAlias, cast
 
 import msgspec
 
-from tidelog.core.changelog import (
-    ANY_JOB,
-    POSITION_KEY,
-    Change,
-    JobIndex,
-    UnreadableState,
-    decode_index,
-    decode_job,
-    is_job_key,
-)
+from tidelog.core.changelog import Change, JobIndex, decode_index, decode_job
+from tidelog.core.entries import ANY_JOB, POSITION_KEY, UnreadableState, is_job_key
 from tidelog.core.state.archive import EndScan
 from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import (

@@ -15,7 +15,8 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key
+from tidelog.core.changelog import decode_job
+from tidelog.core.entries import POSITION_KEY, is_job_key
 from tidelog.core.state.checkpoint import replay
 from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Log, Record, TopicPartition

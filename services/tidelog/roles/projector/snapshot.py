@@ -5,8 +5,9 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
 
-from tidelog.core.changelog import decode_job, is_job_key, restore
+from tidelog.core.changelog import decode_job, restore
 from tidelog.core.decision import Decision
+from tidelog.core.entries import is_job_key
 from tidelog.core.rules.roster import publish_roster
 from tidelog.core.state.entities import PURGED_JOBS, Job
 from tidelog.core.state.partition import PartitionState
