@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from tests.releases.stored import RELEASES
 
-from tidelog.core.changelog import _decode, _Position
-from tidelog.core.entries import POSITION_KEY, is_job_key
+from tidelog.core.changelog import _Position
+from tidelog.core.entries import POSITION_KEY, decode_entry, is_job_key
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.wire import decode, encode
 
@@ -46,7 +46,7 @@ def test_the_entries_of_a_release_are_read_whole(release):
     found = []
     for entry in entries(release):
         raw = json.dumps(entry["value"], separators=(",", ":")).encode()
-        read = _decode(class_of(entry["key"]), entry["key"], raw)
+        read = decode_entry(class_of(entry["key"]), entry["key"], raw)
         found += differences(read, entry["value"], entry["key"])
     assert not found, "\n".join(found)
     assert len({class_of(entry["key"]) for entry in entries(release)}) >= 6

@@ -5,7 +5,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import fields
 
-from tidelog.core.changelog import _AS_BUCKETS, _Position
+from tidelog.core.changelog import _Position
+from tidelog.core.entries import AS_BUCKETS
 from tidelog.core.entry_versions import DROPPABLE, FEATURES, Feature, structs_in
 from tidelog.core.job_types import as_declared
 from tidelog.core.state.partition import PartitionState
@@ -15,7 +16,7 @@ from tidelog_events.wire import Message, to_wire
 
 TABLES = PartitionState(0, partitions=1).tables
 # The last release deletes the entries that are stored as buckets.
-ENTITIES = [_Position, *(table.cls for table in TABLES if table.prefix not in _AS_BUCKETS)]
+ENTITIES = [_Position, *(table.cls for table in TABLES if table.prefix not in AS_BUCKETS)]
 # Those of 0.12.0, the last release that ignores unknown fields. Never add to this file.
 OLD_FIELDS = set(Path(__file__).with_name("stored_fields.txt").read_text().split())
 # An engine removes these before any rule sees the command, as `test_a_pending_enqueue…` checks.

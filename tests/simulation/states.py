@@ -10,8 +10,8 @@ from tests.core.stored import delayed_events
 from tests.simulation.machine import replaced
 from tests.simulation.roster import differences_of_roster
 
-from tidelog.core.changelog import _AS_BUCKETS, _Bucket, decode_job, restore
-from tidelog.core.entries import POSITION_KEY, is_job_key
+from tidelog.core.changelog import decode_job, restore
+from tidelog.core.entries import AS_BUCKETS, POSITION_KEY, _Bucket, is_job_key
 from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, id_digest
 from tidelog.core.state.journal import Journal
@@ -90,7 +90,7 @@ def differences_from_log(state, fold):
     tables = [table for table in state.tables if table is not state.jobs and table.prefix != PURGED_JOBS]
     found = {f"{table.prefix}{key}": encode(entity) for table in tables for key, entity in table.items()}
     entries = {
-        key: bytes(decode(_Bucket, value).entry) if key[:2] in _AS_BUCKETS else value
+        key: bytes(decode(_Bucket, value).entry) if key[:2] in AS_BUCKETS else value
         for key, value in fold.entries.items()
         if not (is_job_key(key) or key == POSITION_KEY or key.startswith(PURGED_JOBS))
     }
