@@ -48,7 +48,7 @@ _EXPECTED_EVENTS = frozenset(
     {"enqueued", "leased", "lease_renewed", "succeeded", "queue_paused", "queue_resumed"}
     | {"batch_closed", "member_ended", "released", "fairness_set", "step_recorded", "job_signalled"}
     | {"returned"}  # on a busy machine, a claim may be granted after the worker has given it up
-)
+) | {"worker_joined", "worker_left", "job_type_declared"}
 
 
 @contextmanager
