@@ -124,6 +124,9 @@ def test_a_log_that_cannot_move_stays_in_postgres(host: Host) -> None:
     run_a_job(host, variant, "first")
     assert "nothing was moved" in refusal(host, from_compose(*KAFKA)["init"])
     assert not topics_on_kafka(host)
+    host.up({name: replace(variant[name], replicas=1) for name in ("init", "engine", "projector")})
+    wait_until(lambda: host.query("SELECT 1 FROM tidelog.workers HAVING every(left_at IS NOT NULL)"), SECONDS)
+    host.down()  # the worker's last commands and events are read now, so they may be deleted
     host.run(variant["tidelog"], "retention", "1h")
     host.query(  # as if the roles had run on
         "INSERT INTO tidelog_log.reported_offsets SELECT DISTINCT p.id, g.name, 1000"

@@ -48,12 +48,13 @@ def plain() -> None:
     stand_hunter2()
 
 
-@app.chunk("chunk", size=3, wait=0.9, timeout=1, retry=Retry(2, delays=[3_600]))
 def chunk(sleeps: list[bool]) -> None:
     stand_hunter2(lambda: time.sleep(300)) if sleeps[0] else stand_hunter2()
 
 
-app.chunk("turns", size=3, wait=0.9, calls=1, timeout=1, retry=Retry(2, delays=[3_600]))(chunk.function)
+if encryption is None:  # the tests share an installation, which would refuse their plain arguments
+    app.chunk("chunk", size=3, wait=0.9, timeout=1, retry=Retry(2, delays=[3_600]))(chunk)
+    app.chunk("turns", size=3, wait=0.9, calls=1, timeout=1, retry=Retry(2, delays=[3_600]))(chunk)
 
 
 @app.job("task", **short)
