@@ -9,6 +9,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from tidelog.core.changelog import Change, dirty_range
+from tidelog.core.entries import POSITION_KEY
 from tidelog.core.state.checkpoint import collect_deferred
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.log.scan import scan, scan_events
@@ -44,14 +45,25 @@ class StateReader:
         """
         return await self._log.end_offset(self.state, Isolation.UNCOMMITTED)
 
-    async def entries(self, end: int) -> AsyncGenerator[list[Change]]:
-        """Yield the entries before an offset, in the order of the log. The last one of a key counts."""
-        async with aclosing(self.parts(end)) as parts:
-            async for entries, _ in parts:
-                yield entries
+    async def entries(self) -> AsyncGenerator[list[Change]]:
+        """Yield all entries in the order of the log, while an engine writes. The last one of a key counts.
+
+        Compaction may meanwhile remove entries in favour of newer ones, which lie behind the end. So this
+        also reads what was written during the first pass, and continues until that has included a position.
+        """
+        begin, end = None, await self.end()
+        while begin != end:
+            has_position = False
+            async with aclosing(self.parts(end, begin=begin)) as parts:
+                async for entries, _ in parts:
+                    has_position = has_position or any(key == POSITION_KEY for key, _ in entries)
+                    yield entries
+            if has_position and begin is not None:
+                return
+            begin, end = end, await self.end()
 
     async def parts(self, end: int, *, begin: int | None = None) -> AsyncGenerator[tuple[list[Change], int]]:
-        """As `entries`, from the offset `begin` on. Each list comes with the offset after it."""
+        """Yield the entries between two offsets. Each list comes with the offset after it."""
         async with aclosing(scan(self._log, self.state, end, begin=begin)) as parts:
             async for records, offset in parts:
                 yield [Change((record.key or b"").decode(), record.value) for record in records], offset

@@ -201,7 +201,7 @@ class PartitionJobs:
         """Add the jobs that the changelog has. A later entry of a job replaces an earlier one."""
         ahead: set[JobId] = set()
         position: bytes | None = None
-        async with aclosing(self._reader.entries(await self._reader.end())) as parts:
+        async with aclosing(self._reader.entries()) as parts:
             async for entries in parts:
                 for key, value in entries:
                     if key == POSITION_KEY:

@@ -85,7 +85,7 @@ async def read_snapshot(reader: StateReader, partitions: int) -> AsyncIterator[S
         with closing(sqlite3.connect("")) as database:
             jobs = SpooledJobs(database)
             others: dict[str, bytes] = {}
-            async with aclosing(reader.entries(await reader.end())) as parts:
+            async with aclosing(reader.entries()) as parts:
                 async for entries in parts:
                     for key, value in entries:
                         if is_job_key(key):
