@@ -339,7 +339,7 @@ def test_nothing_shows_the_due_time_of_a_caller_or_complains_about_its_steps(sit
 
 def test_a_step_is_shown_with_its_unset_fields_among_the_others(site: Site) -> None:
     tidelog, job = site.installation, "unserved/signalled"
-    tidelog.enqueue("calls", job, {})
+    tidelog.enqueue("calls", job, {"children": {}})
     tidelog.run("signal-job", job, "moved", "--payload", '{"$unset_fields":{"city":"Bonn"}}')
     assert '{"city":"Bonn"}' in (table := tidelog.run("steps", job).stdout)
     with site.browser() as browser:

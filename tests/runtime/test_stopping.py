@@ -64,7 +64,7 @@ def scan(ctx: JobContext) -> None:
             time.sleep(300)
 
 
-@app.job("block", timeout=0.1, retry=Retry(max_attempts=1))
+@app.job("block-loop", timeout=0.1, retry=Retry(max_attempts=1))
 async def block() -> None:
     start("block").wait()
 """
@@ -187,7 +187,7 @@ def test_a_hard_timeout_ends_the_handler_before_its_retry_and_costs_other_jobs_n
 @pytest.mark.long
 def test_a_hard_timeout_ends_a_blocked_event_loop_and_is_reported_during_a_stop(site, queue):
     with site.start("worker", "programs:app", "--queues", queue, "--hard-timeout") as supervisor:
-        site.enqueue("block", f"{queue}/block", {}, "--max-attempts", "1")
+        site.enqueue("block-loop", f"{queue}/block", {}, "--max-attempts", "1")
         blocking = program(site, "block")
         supervisor.stop()
     assert "TimedOut" in str(site.ended(f"{queue}/block"))

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from tests.torture.books import Books
 from tests.torture.calls import CallAudit
+from tests.torture.encrypted import SUFFIX
 from tests.torture.history import History, check_handlers, check_parents, check_starts, check_steps
 from tests.torture.jobs import OBSERVED_STATES, PIPED, Kind, expected_state, is_poison
 from tests.torture.journal import Journal, Line, runs_of
@@ -376,9 +377,10 @@ def _expected_end(history: History) -> JobState | None:
         has_kind = not is_generated(history.job_id.partition("/")[2])
         return expected_state(history.job_id) if has_kind else JobState.SUCCEEDED
     cause = CancelCause.parse(getattr(history.events[-1], "terminal_cause", None))
-    if first.wire_name not in set(Kind) or cause.kind is CancelKind.CALLER_ENDED:
+    kind = first.wire_name.removesuffix(SUFFIX)
+    if kind not in set(Kind) or cause.kind is CancelKind.CALLER_ENDED:
         return None
-    return expected_state(JobId(f"{first.queue}/{first.wire_name}"))
+    return expected_state(JobId(f"{first.queue}/{kind}"))
 
 
 async def _read(reader: Reader) -> Sequence[Transition]:

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from tests.torture.encrypted import SUFFIX
 from tests.torture.jobs import BOOKINGS, LAST_BOOKING, NO_RETURN, Kind
 from tests.torture.journal import Line
 
@@ -62,7 +63,8 @@ class Books:
 
     def take(self, event: JobEvent) -> None:
         """Note the next event of any job."""
-        if isinstance(event, Enqueued) and event.wire_name in (Kind.SAGA, Kind.BOOKING):
+        kind = event.wire_name.removesuffix(SUFFIX)
+        if isinstance(event, Enqueued) and kind in (Kind.SAGA, Kind.BOOKING):
             self._of_job[event.job_id] = self._accounts[(event.caller or event).job_id]
         if (account := self._of_job.get(event.job_id)) is None:
             return
@@ -70,7 +72,7 @@ class Books:
             account.lost.add((event.job_id, event.attempt - account.unstarted[event.job_id]))
         elif isinstance(event, Returned) and event.unstarted:
             account.unstarted[event.job_id] += 1
-        if event.wire_name == Kind.SAGA:
+        if kind == Kind.SAGA:
             account.state = event.state
             account.is_past_return |= isinstance(event, StepRecorded) and event.name.endswith(NO_RETURN)
 

@@ -14,6 +14,8 @@ from tidelog.encryption import Encryption, Keys
 from tidelog_events.identity import QueueName
 
 QUEUE: Final = QueueName("torture-encrypted")
+SUFFIX: Final = "-encrypted"
+"""Ends the wire names of its jobs, because a job type is either encrypted or not."""
 SWITCH: Final = "TORTURE_ENCRYPTED"
 """The environment variable that turns on the encryption of a worker."""
 

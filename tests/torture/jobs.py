@@ -62,6 +62,7 @@ LAST_BOOKING: Final = "dinner"
 OBSERVED_STATES: Final = frozenset({JobState.SUCCEEDED, JobState.DEAD_LETTERED, JobState.CANCELLED})
 
 app = App(encryption=encrypted.encryption() if encrypted.SWITCH in os.environ else None)
+_SUFFIX: Final = encrypted.SUFFIX if encrypted.SWITCH in os.environ else ""
 
 
 class Kind(StrEnum):
@@ -159,7 +160,7 @@ async def _work(ctx: JobContext, seconds: float) -> None:
     ctx.raise_if_cancelled()
 
 
-@app.job(Kind.ASYNC, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.ASYNC + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def run_async(ctx: JobContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
         ctx.add_tag("attempt", str(ctx.attempt))
@@ -167,7 +168,7 @@ async def run_async(ctx: JobContext, seconds: float) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.THREAD, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.THREAD + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 def run_in_thread(ctx: JobContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
         ctx.cancelled.wait_blocking(seconds)
@@ -175,7 +176,7 @@ def run_in_thread(ctx: JobContext, seconds: float) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.FLAKY, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.FLAKY + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def fail_once(ctx: JobContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
         ctx.add_tag(f"attempt-{ctx.attempt}")
@@ -185,14 +186,14 @@ async def fail_once(ctx: JobContext, seconds: float) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.FAILING, queue=QUEUES[0], retry=Retry(max_attempts=1))
+@app.job(Kind.FAILING + _SUFFIX, queue=QUEUES[0], retry=Retry(max_attempts=1))
 async def fail(ctx: JobContext, seconds: float) -> None:
     with recorded(_journal(), ctx):
         await _work(ctx, seconds)
         raise RuntimeError("every attempt fails")
 
 
-@app.job(Kind.SPREADING, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.SPREADING + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def spread(ctx: JobContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
         for job_id in follow_ups_of(ctx.job_id):
@@ -209,7 +210,7 @@ async def _step(ctx: JobContext, name: str, seconds: float) -> int:
     return ctx.attempt
 
 
-@app.job(Kind.STEPPED, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.STEPPED + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def run_in_steps(ctx: StrictContext, seconds: float) -> int:
     with recorded(_journal(), ctx):
         await ctx.gather(*(ctx.step(name, _step, ctx, name, seconds / 3) for name in "ab"))
@@ -220,7 +221,7 @@ async def run_in_steps(ctx: StrictContext, seconds: float) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.CALLING, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.CALLING + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def call_others(ctx: StrictContext, seconds: float, depth: int = 1) -> int:
     async def call_failing() -> CallFailed | None:
         try:
@@ -244,7 +245,7 @@ async def _decline() -> None:
     raise ConnectionError
 
 
-@app.job(Kind.STRICT, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.STRICT + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def run_strictly(ctx: StrictContext, seconds: float) -> int:
     """The names of later steps have the order of the branches, so another order in a replay stops the job."""
     order = []
@@ -284,7 +285,7 @@ def _enter(ctx: JobContext, saga: str, item: str, *, is_undo: bool = False) -> N
     _journal().write(job_id=ctx.job_id, attempt=ctx.attempt, saga=saga, item=item, is_undo=is_undo)
 
 
-@app.job(Kind.BOOKING, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.BOOKING + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 def book_late(ctx: JobContext, saga: str, item: str, seconds: float) -> int:
     with recorded(_journal(), ctx):
         time.sleep(seconds)
@@ -292,7 +293,9 @@ def book_late(ctx: JobContext, saga: str, item: str, seconds: float) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.UNDO, queue=encrypted.QUEUE if encrypted.SWITCH in os.environ else QUEUES[1], retry=RETRY)
+@app.job(
+    Kind.UNDO + _SUFFIX, queue=encrypted.QUEUE if encrypted.SWITCH in os.environ else QUEUES[1], retry=RETRY
+)
 async def unbook(ctx: JobContext, saga: str, item: str) -> int:
     with recorded(_journal(), ctx):
         if ctx.attempt == 1 and ctx.lease % 4 == 0:
@@ -301,7 +304,7 @@ async def unbook(ctx: JobContext, saga: str, item: str) -> int:
         return ctx.attempt
 
 
-@app.job(Kind.SAGA, queue=QUEUES[0], retry=RETRY)
+@app.job(Kind.SAGA + _SUFFIX, queue=QUEUES[0], retry=RETRY)
 async def run_saga(ctx: StrictContext, seconds: float) -> int:
     async def book(item: str) -> int:
         _enter(ctx, ctx.job_id, item)

@@ -92,6 +92,7 @@ class LoadClient:
     ) -> None:
         self._client = client
         self._queues = QUEUES if client.cipher is None else (encrypted.QUEUE,)
+        self._suffix = "" if client.cipher is None else encrypted.SUFFIX
         self._name = name
         self._rng = random.Random(f"{seed} {name}")  # noqa: S311 - not for cryptography
         self._audit = audit
@@ -217,7 +218,8 @@ class LoadClient:
         if not self._mix.bursts or self._rng.random() >= self._mix.bursts:
             return []
         keys = (f"{Kind.ASYNC}.{self._name}-{self._jobs}-{number}" for number in range(60))
-        return [NewJob(Kind.ASYNC.value, {"seconds": 0}, queue=self._queues[-1], key=key) for key in keys]
+        wire_name = Kind.ASYNC + self._suffix
+        return [NewJob(wire_name, {"seconds": 0}, queue=self._queues[-1], key=key) for key in keys]
 
     def _queue_of_child(self, queue: str) -> str:
         return queue if self._rng.random() < 0.5 else self._rng.choice(self._queues)
@@ -235,7 +237,7 @@ class LoadClient:
         if queue == encrypted.QUEUE and self._rng.random() < 0.7:
             keys["data_key"] = self._rng.choice(list(encrypted.DATA_KEYS))
         return NewJob(
-            (kind if kind in _OWN_HANDLERS else Kind.ASYNC).value,
+            (kind if kind in _OWN_HANDLERS else Kind.ASYNC) + self._suffix,
             {"seconds": round(self._rng.uniform(1, 4) if is_long else self._rng.uniform(0, 0.05), 3)},
             queue=queue,
             key=f"{kind}.{self._name}-{self._jobs}",
