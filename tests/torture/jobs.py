@@ -362,7 +362,7 @@ async def pipe(ctx: JobContext, number: int) -> int:
         return ctx.attempt
 
 
-if PIPING in os.environ:
+if PIPING in os.environ and encrypted.SWITCH not in os.environ:
     _inputs, _outputs, _failed = piped_topics(os.environ["TIDELOG_PREFIX"])
     app.job(
         "piped",
