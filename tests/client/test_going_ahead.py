@@ -27,6 +27,7 @@ from tidelog.log.command_headers import CAN_WAIT
 from tidelog.log.port import LogUnavailable, TopicPartition
 from tidelog.roles.engine import intake
 from tidelog_events.identity import partition_of
+from tidelog_projections.projection import Projection
 
 
 @pytest.fixture
@@ -95,10 +96,25 @@ async def test_only_an_enqueue_that_no_state_can_refuse_goes_ahead(site):
     async with site.frozen():
         waiting = [asyncio.create_task(client.enqueue("job", queue=NEAR, **each)) for each in refusable]
         returned = [await client.enqueue("job", queue=NEAR, **each) for each in plain]
-        assert client.pending == len(refusable)
+        await until(lambda: client.pending == len(refusable), BOUND)
         assert not any(task.done() for task in waiting)
     returned += await asyncio.gather(*waiting)
     assert await ids_of(client.jobs(wire_name="job")) == {*returned}
+
+
+async def test_concurrent_enqueues_by_name_share_one_lookup_and_keep_their_order(site, monkeypatch):
+    lookups, look_up = [], Projection.job_types
+
+    async def slow_at_first(tables, wire_name):
+        lookups.append(wire_name)
+        await asyncio.sleep(0.1 if len(lookups) == 1 else 0)
+        return await look_up(tables, wire_name)
+
+    monkeypatch.setattr(Projection, "job_types", slow_at_first)
+    calls = [site.client.enqueue("entry", queue=NEAR, order_key="account") for _ in range(20)]
+    jobs = [await site.client.get(job_id) for job_id in await asyncio.gather(*calls)]
+    assert jobs == sorted(jobs, key=lambda job: job.enqueue_sequence)
+    assert lookups == ["entry"]
 
 
 async def test_a_failure_of_the_log_is_not_blamed_on_the_engine(site, monkeypatch):

@@ -112,6 +112,7 @@ async def test_an_inherited_key_in_a_queue_without_limits_is_no_problem(session)
     await session.client.pause_key("*", "another")
     assert ignored in await messages(session)
     await session.client.pause_key("*", "acme")
+    await session.client.schedules()  # waits for the tables, which `doctor` does not
     assert ignored not in await messages(session)
 
 

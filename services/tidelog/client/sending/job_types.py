@@ -86,6 +86,8 @@ class DeclaredTypes:
         self._pauses = Backoff(*_PAUSES)
         self._is_silent = False  # the last read has timed out, so nobody waits for the next one
         self._probe: asyncio.Task[None] | None = None
+        self._awaited: dict[str, asyncio.Future[None]] = {}
+        """For each lookup that a sender waits for, a future that ends with it."""
 
     @classmethod
     def in_tables(cls, open_tables: Callable[[], Awaitable[Projection]]) -> DeclaredTypes:
@@ -134,7 +136,15 @@ class DeclaredTypes:
             await cancel_and_wait(self._probe)
 
     async def _named(self, wire_name: str, timeout: float = DEFAULT_TIMEOUT) -> Declarations:
-        """The declarations of a wire name. The lookup takes at most a small part of the `timeout`."""
+        """The declarations of a wire name. The lookup takes at most a small part of the `timeout`.
+
+        Concurrent senders share a lookup, so their jobs keep the order of their calls.
+        """
+        lookup = self._awaited.get(wire_name)
+        if lookup is not None and lookup.get_loop() is asyncio.get_running_loop():
+            await asyncio.wait([lookup], timeout=timeout / 3)
+            if lookup.done() and wire_name in self._known:
+                return self._known[wire_name][1]
         declarations = self._recent(wire_name, self._fresh_seconds)
         return await self._refreshed(wire_name, timeout) if declarations is None else declarations
 
@@ -145,7 +155,7 @@ class DeclaredTypes:
             if (known := self._known.get(wire_name)) is not None:
                 self._known[wire_name] = now, known[1]
             if not self._is_silent:
-                await self._look_up(wire_name, min(_WAIT_SECONDS, timeout / 3))
+                await self._await_lookup(wire_name, min(_WAIT_SECONDS, timeout / 3))
             elif self._probe is None or self._probe.done():
                 self._probe = asyncio.create_task(self._look_up(wire_name, _WAIT_SECONDS))
         return self._known.get(wire_name, (now, {}))[1]
@@ -153,6 +163,15 @@ class DeclaredTypes:
     def _recent(self, wire_name: str, seconds: float) -> Declarations | None:
         known = self._known.get(wire_name)
         return known[1] if known is not None and time.monotonic() - known[0] < seconds else None
+
+    async def _await_lookup(self, wire_name: str, seconds: float) -> None:
+        ended = self._awaited[wire_name] = asyncio.get_running_loop().create_future()
+        try:
+            await self._look_up(wire_name, seconds)
+        finally:
+            ended.set_result(None)
+            if self._awaited.get(wire_name) is ended:
+                del self._awaited[wire_name]
 
     async def _look_up(self, wire_name: str, seconds: float) -> None:
         began = time.monotonic()
