@@ -501,7 +501,9 @@ class Configuration(SimpleTestCase):
     def test_a_data_key_stays_out_of_an_installation_elsewhere(self):
         elsewhere = App(Settings(postgres="embedded:absent"), encryption=Encryption(Keys({"1": bytes(32)})))
         self.addCleanup(elsewhere.sync_client().close)
-        outbox.enqueue(mock.MagicMock(["cursor"]), "mail", data_key="user-1", encryption=elsewhere.encryption)
+        other = mock.MagicMock(["cursor"])
+        other.cursor.return_value.__enter__.return_value.fetchone.return_value = ["default/a"]
+        outbox.enqueue(other, "mail", key="a", data_key="user-1", encryption=elsewhere.encryption)
 
     def test_a_project_with_several_applications_names_one(self):
         found = project._found_apps  # noqa: SLF001
