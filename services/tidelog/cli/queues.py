@@ -2,12 +2,11 @@
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import current_state, open_reads, open_tables, read_settings
+from tidelog.cli.common import current_state, lazy_log, open_reads, open_tables, read_settings
 from tidelog.cli.console import console, print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -18,7 +17,7 @@ from tidelog.cli.options import (
     TimeoutOption,
     duration_option,
 )
-from tidelog.runtime.connections import open_client, open_log
+from tidelog.runtime.connections import open_client
 from tidelog.util.formatting import seconds
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
@@ -98,15 +97,13 @@ async def _lacks_workers(settings: Settings, queue: QueueName) -> bool:
     from tidelog.inspection.lag import FRESH_SECONDS
     from tidelog.inspection.roster import verified
     from tidelog.util.clock import wall_clock
-    from tidelog.util.lazy import Lazy
     from tidelog_events.identity import partition_of
 
-    lazy_log = Lazy(partial(open_log, settings))
-    async with open_reads(settings, lazy_log, retries=False) as reads:
+    async with lazy_log(settings) as lazy, open_reads(settings, lazy, retries=False) as reads:
         stored = await (await reads.showing(Writes.NONE)).roster()
         if stored is None or any(queue in worker.queues for worker in stored.workers):
             return False
-        log = await lazy_log.get()
+        log = await lazy.get()
         partition = partition_of(queue, await log.partitions(settings.topics.commands))
         if partition in (await verified(log, settings.topics, stored, [partition], wall_clock())).unknown:
             return False
