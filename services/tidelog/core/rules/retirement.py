@@ -9,7 +9,10 @@ from tidelog.core.decision import Decision
 from tidelog.core.rules.declarations import forget_unused_code, live_job_types
 from tidelog.core.rules.declared_schedules import remove_undeclared, schedules_of
 from tidelog.core.rules.queue_limits import set_declarations
+from tidelog.core.state.declarations import JobTypeEntry
+from tidelog.core.state.roster import Declared
 from tidelog_events.commands import RetireApplication
+from tidelog_events.identity import QueueName, ScheduleId
 from tidelog_events.replies import Result, RetirementReply
 from tidelog_events.transitions import JobTypeEnded
 from tidelog_events.wire import derive
@@ -31,21 +34,10 @@ def retire_application(decision: Decision, command: RetireApplication) -> None:
         return
 
     live = [each for _, each in state.roster.of_application(application)]
-    queues = [queue for queue in limited if all(queue not in each.limits for each in live)]
-    for queue in queues:
-        others = tuple(each for each in state.settings[queue].declarations if each.application != application)
-        set_declarations(decision, queue, others, command.actor)
-    schedules = [one for one in scheduled if all(one not in (each.schedules or ()) for each in live)]
-    for schedule_id in schedules:
-        remove_undeclared(decision, schedule_id, command.actor)
     handled = live_job_types(state, application)
-    job_types: list[str] = []
-    for entry in typed:
-        if entry.wire_name not in handled:
-            state.job_types.remove(entry)
-            if state.owns(entry.declaration.queue):
-                job_types.append(entry.wire_name)
-                decision.publish(derive(JobTypeEnded, entry, **decision.event_fields(), actor=command.actor))
+    queues = _end_limits(decision, command, limited, live)
+    schedules = _end_schedules(decision, command, scheduled, live)
+    job_types = _end_job_types(decision, command, [each for each in typed if each.wire_name not in handled])
     forget_unused_code(state, application)
     decision.reply(
         command,
@@ -56,3 +48,36 @@ def retire_application(decision: Decision, command: RetireApplication) -> None:
         job_types=tuple(job_types[:_MAX_LISTED_TYPES]),
         may_run=queues != limited or schedules != scheduled or bool(handled),
     )
+
+
+def _end_limits(
+    decision: Decision, command: RetireApplication, limited: list[QueueName], live: list[Declared]
+) -> list[QueueName]:
+    """End the application's limits of the queues that no live worker speaks for. Returns these queues."""
+    queues = [queue for queue in limited if all(queue not in each.limits for each in live)]
+    for queue in queues:
+        declarations = decision.state.settings[queue].declarations
+        others = tuple(each for each in declarations if each.application != command.application)
+        set_declarations(decision, queue, others, command.actor)
+    return queues
+
+
+def _end_schedules(
+    decision: Decision, command: RetireApplication, scheduled: list[ScheduleId], live: list[Declared]
+) -> list[ScheduleId]:
+    """Remove the schedules that no live worker declares, and return them."""
+    schedules = [one for one in scheduled if all(one not in (each.schedules or ()) for each in live)]
+    for schedule_id in schedules:
+        remove_undeclared(decision, schedule_id, command.actor)
+    return schedules
+
+
+def _end_job_types(decision: Decision, command: RetireApplication, entries: list[JobTypeEntry]) -> list[str]:
+    """End these job types. Returns the wire names of those whose queue is in this partition."""
+    own: list[str] = []
+    for entry in entries:
+        decision.state.job_types.remove(entry)
+        if decision.state.owns(entry.declaration.queue):
+            own.append(entry.wire_name)
+            decision.publish(derive(JobTypeEnded, entry, **decision.event_fields(), actor=command.actor))
+    return own
