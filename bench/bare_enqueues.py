@@ -26,11 +26,11 @@ from tidelog.roles.engine import ProcessorSettings
 from tidelog.runtime.engine_role import tune_collector
 from tidelog.util.clock import wall_clock
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import Announce
 from tidelog_events.declarations import WorkerDeclaration
 from tidelog_events.identity import CLIENT_PREFIX, ClientId, CommandId, Partition, WorkerId, random_key
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import dumps
+from tidelog_events.roster_commands import Announce
 
 _ROUNDS, _JOBS = 5, 10_000
 _CLIENT = ClientId(CLIENT_PREFIX + random_key(Instant(0), bytes(7)))

@@ -1,15 +1,20 @@
 """Parses and validates commands (docs/protocol/commands.md)."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
+from tidelog_events import commands, roster_commands
 from tidelog_events.bounds import cut_text
 from tidelog_events.codec import MAX_ARRAY
-from tidelog_events.commands import COMMANDS_BY_TYPE, Command
+from tidelog_events.commands import Command
 from tidelog_events.fields import InvalidValue, declared_fields, read_fields
 from tidelog_events.identity import ClientId, CommandId
 from tidelog_events.jsontext import Json, NotJson, loads
-from tidelog_events.wire import Message
+from tidelog_events.wire import Message, typed_classes
+
+COMMANDS_BY_TYPE: Final = {
+    cls.TYPE: cls for module in (commands, roster_commands) for cls in typed_classes(vars(module), Command)
+}
 
 
 class NotACommand(ValueError):

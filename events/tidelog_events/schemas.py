@@ -20,10 +20,10 @@ from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_typ
 from msgspec import NODEFAULT, UNSET, Struct, UnsetType, structs
 
 from tidelog_events.codec import REPLIES
-from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.fields import DeclaredField, Schema, declared_fields
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.jsontext import NULL, JsonBytes, loads
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import CancelRequestedPush, Hello, InvalidReply, Reply, Result
 from tidelog_events.specs import LATER_FIELDS

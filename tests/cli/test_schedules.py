@@ -16,8 +16,8 @@ from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics
-from tidelog_events.commands import DeclareLimits
 from tidelog_events.limits import Limits
+from tidelog_events.roster_commands import DeclareLimits
 from tidelog_events.zones import ZoneDatabase
 from tidelog_projections.projection import Projection
 

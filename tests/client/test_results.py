@@ -39,8 +39,9 @@ from tidelog.log.port import TopicPartition
 from tidelog.testing import Harness, SyncHarness
 from tidelog.values.typed.outputs import OutputType
 from tidelog_events import sealing
-from tidelog_events.commands import COMMANDS_BY_TYPE, Claim, Report, Success, WatchJob
+from tidelog_events.commands import Claim, Report, Success, WatchJob
 from tidelog_events.jsontext import dumps
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.replies import WatchReply
 from tidelog_postgres.errors import ProjectionRefused
 

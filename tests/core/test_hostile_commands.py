@@ -26,10 +26,10 @@ from tidelog.core.decision import OutgoingReply
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.codec import encode_reply, encode_transition
-from tidelog_events.commands import COMMANDS_BY_TYPE, Cancel
+from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
-from tidelog_events.parsing import parse_command, read_object
+from tidelog_events.parsing import COMMANDS_BY_TYPE, parse_command, read_object
 from tidelog_events.replies import Reply, Result, WatchReply
 from tidelog_events.wire import WireObject
 

@@ -40,7 +40,7 @@ from tidelog.cli.queues import check_queue
 from tidelog.client.background import ClientThread
 from tidelog.monitor.security.access import AccessRules
 from tidelog.settings import Settings
-from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 
 OUTPUT: Final = "Output"
 """The title of a block that shows the output of the block before it."""

@@ -18,7 +18,7 @@ from tidelog import Client, ObserverContext, ReasonCode, Settings, StrictContext
 from tidelog.cli.commands import app
 from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
-from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
 from tidelog_events.transitions import TRANSITION_CLASSES, JobTransition
 from tidelog_projections.projection import Projection

@@ -20,9 +20,9 @@ from tidelog.log.postgres.session import read_schema
 from tidelog.monitor.operations import OPERATIONS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
-from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.options import DECLARED_OPTIONS, OPTIONS
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import LATER_FIELDS, BatchCounts, JobSpec
 from tidelog_events.transitions import (

@@ -21,11 +21,11 @@ from tidelog_events.codec import (
     encode_transition,
     values_in,
 )
-from tidelog_events.commands import COMMANDS_BY_TYPE, Command
+from tidelog_events.commands import Command
 from tidelog_events.identity import CommandId, JobId, Partition, QueueName, ScheduleId, Sequence
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.jsontext import JsonBytes, dumps
-from tidelog_events.parsing import parse_command, read_object
+from tidelog_events.parsing import COMMANDS_BY_TYPE, parse_command, read_object
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply
 from tidelog_events.retry import RetryPolicy

@@ -10,9 +10,9 @@ from msgspec import UNSET, structs
 from tests.events.samples import COMMANDS
 
 from tidelog_events.bounds import cut_text
-from tidelog_events.commands import COMMANDS_BY_TYPE, Claim, Command, Enqueue, Heartbeat
+from tidelog_events.commands import Claim, Command, Enqueue, Heartbeat
 from tidelog_events.jsontext import Json
-from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
+from tidelog_events.parsing import COMMANDS_BY_TYPE, Invalid, NotACommand, parse_command, read_object
 
 JsonObject = dict[str, Json]
 

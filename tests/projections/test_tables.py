@@ -9,10 +9,10 @@ from tests.projections.story import DAY, JOB, PARTITION, START, Story, batch_of
 from tests.projections.tables import Tables
 
 from tidelog_events.bounds import MAX_CONCURRENCY_LIMIT
-from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import Json
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.specs import BatchCounts, Progress
 from tidelog_events.states import JobState
 from tidelog_projections.projection import Projection

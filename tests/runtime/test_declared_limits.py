@@ -10,8 +10,8 @@ from tests.providers.waiting import until
 
 from tidelog import App
 from tidelog.log.address import open_log
-from tidelog_events.commands import DeclareLimits
 from tidelog_events.limits import Limits
+from tidelog_events.roster_commands import DeclareLimits
 from tidelog_projections.projection import Projection
 
 

@@ -8,8 +8,8 @@ from tests.one_process import OnRealLog
 from tests.providers.waiting import until
 
 from tidelog import App
-from tidelog_events.commands import Announce
 from tidelog_events.identity import partition_of
+from tidelog_events.roster_commands import Announce
 
 PARTITIONS = 3
 OLD = {"a/nightly", "b/hourly"}

@@ -8,7 +8,7 @@ from tests.simulation.conditions import Fault
 from tests.simulation.replays import FEATURES
 from tests.simulation.sagas import SAGA_FEATURES
 
-from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.steps import StepKind
 from tidelog_events.transitions import TRANSITION_CLASSES
 

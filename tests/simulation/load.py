@@ -31,16 +31,16 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import (
+from tidelog_events.commands import WatchJob
+from tidelog_events.identity import partition_of
+from tidelog_events.roster_commands import (
     Announce,
     DeclareHandlers,
     DeclareLimits,
     DeclareSchedules,
     PublishRoster,
     RetireApplication,
-    WatchJob,
 )
-from tidelog_events.identity import partition_of
 from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0

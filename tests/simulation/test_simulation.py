@@ -16,7 +16,7 @@ from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.sagas import SAGA_FEATURES
 from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan, shrink
 
-from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 
 SEEDS = range(94, 142)
 FIXED = sorted(PLANS.glob("*.json"))

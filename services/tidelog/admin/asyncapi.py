@@ -19,8 +19,8 @@ from tidelog.handler.json_schemas import AsWorkersConvert, WithAliases
 from tidelog.handler.type_declaration import options_in
 from tidelog.log.topics import Topics
 from tidelog.values.envelope import KEY_ID
-from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.fields import Schema
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.schemas import command_schema, reply_schema, transition_schema
 from tidelog_events.transitions import TRANSITION_CLASSES
 from tidelog_events.unset_fields import UNSET_FIELDS

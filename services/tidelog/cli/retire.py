@@ -19,9 +19,9 @@ async def retire(
 ) -> None:
     """End the limits, schedules and job types that an application has declared. Stop its workers first."""
     from tidelog.client.methods.base import send_to_all_partitions
-    from tidelog_events.commands import RetireApplication
     from tidelog_events.identity import actor_of
     from tidelog_events.replies import RetirementReply
+    from tidelog_events.roster_commands import RetireApplication
 
     async with open_client(read_settings()) as client:
         replies = await send_to_all_partitions(

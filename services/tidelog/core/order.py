@@ -19,7 +19,6 @@ from tidelog_events.commands import (
     HEALTH_PING,
     Command,
     Enqueue,
-    ExpireWorker,
     Heartbeat,
     JobCommand,
     PollSteps,
@@ -34,6 +33,7 @@ from tidelog_events.commands import (
 from tidelog_events.identity import JobId, is_generated, is_uuid7, partition_of
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.parsing import Invalid
+from tidelog_events.roster_commands import ExpireWorker
 from tidelog_events.steps import StepKind
 
 

@@ -11,7 +11,7 @@ from tidelog.log.port import Isolation, Log, LogError, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.util.clock import Backoff, gather
-from tidelog_events import commands
+from tidelog_events import commands, roster_commands
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition
 from tidelog_events.jsontext import NotJson, loads
@@ -20,8 +20,8 @@ _IDLE_TYPES: Final = frozenset(
     cls.TYPE
     for cls in (
         *(commands.Claim, commands.WithdrawClaims, commands.Heartbeat, commands.WatchJob),
-        *(commands.Announce, commands.PublishRoster),
-        *(commands.DeclareHandlers, commands.DeclareLimits, commands.DeclareSchedules),
+        *(roster_commands.Announce, roster_commands.PublishRoster),
+        *(roster_commands.DeclareHandlers, roster_commands.DeclareLimits, roster_commands.DeclareSchedules),
     )
 )
 """Idle workers and waiting clients keep sending these commands, which create no job and no step. A claim may

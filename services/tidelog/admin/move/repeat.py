@@ -14,6 +14,7 @@ from tidelog_events.identity import ALL_QUEUES, JobId, queue_of
 from tidelog_events.instants import SECOND, parse_instant
 from tidelog_events.jsontext import NULL, loads
 from tidelog_events.key_controls import KEY_TARGET
+from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
 from tidelog_projections.read import lost_changes
 
@@ -64,7 +65,7 @@ def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
             f"it would run the undos of {saved.finished_child}, whose work was final. Pause the caller, "
             "or it goes forward again. Run `tidelog repeat-lost` again once its child has ended"
         )
-    cls, target = commands.COMMANDS_BY_TYPE[saved.action], saved.target
+    cls, target = COMMANDS_BY_TYPE[saved.action], saved.target
     value: Any = loads(saved.value or NULL)
     if issubclass(cls, commands.QueueCommand):
         fields = {"queue": target, **(value or {})}

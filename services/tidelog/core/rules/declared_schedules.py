@@ -15,9 +15,10 @@ from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.schedules import change_schedule, emit_change, put_schedule
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.schedule_index import ScheduleEntry
-from tidelog_events.commands import Announce, PutSchedule, ResumeSchedule
+from tidelog_events.commands import PutSchedule, ResumeSchedule
 from tidelog_events.identity import ScheduleId, WorkerId
 from tidelog_events.replies import AnnouncementReply, Result
+from tidelog_events.roster_commands import Announce
 from tidelog_events.transitions import ScheduleRemoved
 
 _MAX_MISSING: Final = 1_000

@@ -10,11 +10,12 @@ from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import lease_expired, no_time_for_retry, too_many_expiries
-from tidelog_events.commands import Claim, ExpireWorker, Heartbeat, LeaseRow, Report, StepCommand
+from tidelog_events.commands import Claim, Heartbeat, LeaseRow, Report, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import HeartbeatReply, LeaseResult
+from tidelog_events.roster_commands import ExpireWorker
 from tidelog_events.specs import Progress
 from tidelog_events.states import LEASED, JobState
 from tidelog_events.step_notes import StepNote

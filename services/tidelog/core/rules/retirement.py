@@ -11,9 +11,9 @@ from tidelog.core.rules.declared_schedules import remove_undeclared, schedules_o
 from tidelog.core.rules.queue_limits import set_declarations
 from tidelog.core.state.declarations import JobTypeEntry
 from tidelog.core.state.roster import Declared
-from tidelog_events.commands import RetireApplication
 from tidelog_events.identity import QueueName, ScheduleId
 from tidelog_events.replies import Result, RetirementReply
+from tidelog_events.roster_commands import RetireApplication
 from tidelog_events.transitions import JobTypeEnded
 from tidelog_events.wire import derive
 

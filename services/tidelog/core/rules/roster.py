@@ -17,12 +17,13 @@ from tidelog.core.state.crew import ALL_TYPES
 from tidelog.core.state.declarations import DeclarationPart
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.roster import SILENCE_WITHOUT_INTERVAL, Rest, RosterMember
-from tidelog_events.commands import Announce, Claim, PublishRoster
+from tidelog_events.commands import Claim
 from tidelog_events.declarations import LONGEST_INTERVAL, USUAL_INTERVAL
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Micros, later
 from tidelog_events.parsing import invalid
 from tidelog_events.replies import AnnouncementReply, Result
+from tidelog_events.roster_commands import Announce, PublishRoster
 from tidelog_events.transitions import (
     LeaveReason,
     RestEvent,

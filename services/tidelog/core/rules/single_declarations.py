@@ -15,9 +15,9 @@ from tidelog.core.rules.declared_schedules import missing_schedules, schedules_o
 from tidelog.core.rules.queue_limits import stricter_applications
 from tidelog.core.rules.roster import leave, save_member
 from tidelog.core.state.roster import Declared
-from tidelog_events.commands import DeclareHandlers, DeclareLimits, DeclareSchedules
 from tidelog_events.identity import WorkerId, actor_of, application_in
 from tidelog_events.replies import DeclarationReply, LimitsReply, Result
+from tidelog_events.roster_commands import DeclareHandlers, DeclareLimits, DeclareSchedules
 from tidelog_events.transitions import LeaveReason, ScheduleRemoved
 from tidelog_events.wire import encode
 

@@ -10,8 +10,8 @@ from tidelog.inspection.roster import with_rosters
 from tidelog.log.port import LogError, NewRecord
 from tidelog.util.clock import pause, unless_stopped
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import PublishRoster
 from tidelog_events.errors import TidelogError
+from tidelog_events.roster_commands import PublishRoster
 from tidelog_projections.read.roster import incomplete_partitions
 
 if TYPE_CHECKING:

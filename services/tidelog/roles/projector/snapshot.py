@@ -13,9 +13,9 @@ from tidelog.core.state.entities import PURGED_JOBS, Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.state_reader import StateReader
-from tidelog_events.commands import PublishRoster
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Partition
+from tidelog_events.roster_commands import PublishRoster
 from tidelog_events.transitions import RosterEvent
 
 

@@ -7,7 +7,6 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from tidelog_events.commands import Announce
 from tidelog_events.declarations import (
     MAX_ANNOUNCED_QUEUES,
     MAX_PART_BYTES,
@@ -16,6 +15,7 @@ from tidelog_events.declarations import (
 )
 from tidelog_events.identity import Partition, QueueName, ScheduleId, WorkerId, actor_of
 from tidelog_events.limits import UNLIMITED, Limits
+from tidelog_events.roster_commands import Announce
 from tidelog_events.wire import encode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 

@@ -6,8 +6,8 @@ from tidelog.log.port import NewRecord, Producer
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.liveness import remove_file_of
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import ExpireWorker
 from tidelog_events.identity import WorkerId
+from tidelog_events.roster_commands import ExpireWorker
 
 _APPEND_SECONDS: Final = 5.0
 

@@ -28,7 +28,6 @@ from tidelog.roles.worker.driver_port import Outgoing, WorkerCommand
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.reply_timeouts import DOUBT_SECONDS, TIMEOUT_SECONDS
 from tidelog.util.shell import suggest
-from tidelog_events.commands import Announce
 from tidelog_events.declarations import USUAL_INTERVAL
 from tidelog_events.identity import (
     ClientId,
@@ -44,6 +43,7 @@ from tidelog_events.identity import (
 )
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import AnnouncementReply, DeclarationReply, InvalidReply, LimitsReply, Reply
+from tidelog_events.roster_commands import Announce
 
 PutSchedules: TypeAlias = Callable[[tuple[ScheduleId, ...]], None]
 

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from tidelog.roles.worker.announcement import Announcement
 from tidelog.roles.worker.driver_port import WorkerCommand
-from tidelog_events.commands import Announce, Claim, DeclareHandlers, DeclareLimits, DeclareSchedules
+from tidelog_events.commands import Claim
 from tidelog_events.identity import QueueName, actor_of, partition_of, queue_of
 from tidelog_events.limits import UNLIMITED
 from tidelog_events.retry import DEFAULT_RETRY
+from tidelog_events.roster_commands import Announce, DeclareHandlers, DeclareLimits, DeclareSchedules
 
 _ROUND_SECONDS: Final = 10.0
 _QUIET_SECONDS: Final = 60.0
