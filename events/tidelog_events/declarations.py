@@ -32,6 +32,8 @@ from tidelog_events.wire import NO_TAGS, Tags
 
 USUAL_INTERVAL: Final = Micros(15 * SECOND)
 """How often a partition hears from each of its workers, unless these are many."""
+LONGEST_WATCH: Final = Micros(75 * SECOND)
+"""How often a partition hears from each worker of a very large fleet, whose claims wait this long."""
 LONGEST_INTERVAL: Final = Micros(300 * SECOND)
 """How often a partition hears from a worker that has neither a queue nor a schedule there."""
 MAX_PART_BYTES: Final = 400_000

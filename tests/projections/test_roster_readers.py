@@ -67,7 +67,8 @@ async def test_a_rebuild_keeps_the_live_workers_and_the_job_types(projection, ta
         ("the engine keeps no roster", 1, False),
         ("the engine is behind", 1, True),
         ("the engine is behind", 30, False),
-        ("a claim is parked", 30, True),
+        ("a claim is parked", 70, True),
+        ("a claim is parked", 80, False),
         ("the projector is behind", 1, True),
         ("the projector is behind", 30, False),
     ],
@@ -85,7 +86,7 @@ async def test_workers_are_unknown_while_the_tables_may_be_outdated(projection, 
     if trouble == "the engine is behind":
         log.store.append([command({"type": "announce"})])
     if trouble == "a claim is parked":
-        log.store.append([command({"type": "claim", "wait_seconds": 60})])
+        log.store.append([command({"type": "claim", "wait_seconds": 75})])
 
     now = Instant(START + seconds * SECOND)
     roster = await verified(log, TOPICS, await projection.roster(), [PARTITION], now)

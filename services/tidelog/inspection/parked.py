@@ -1,16 +1,13 @@
 """Tells parked claims from commands that an engine has not read. Neither has a committed offset."""
 
 from contextlib import aclosing, suppress
-from typing import Final
 
 from tidelog.log.port import Log, TopicPartition
 from tidelog.log.scan import scan
 from tidelog_events.codec import values_in
+from tidelog_events.declarations import LONGEST_WATCH
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import NotJson, loads
-
-_LONGEST_WAIT: Final = 60
-"""No claim is parked for more seconds than this without a commit."""
 
 
 async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, now: Instant) -> bool:
@@ -38,5 +35,5 @@ def _wait_of(command: bytes | None) -> float:
     with suppress(NotJson):
         match loads(command or b""):
             case {"type": "claim", "wait_seconds": int(wait) | float(wait)}:
-                return min(wait, _LONGEST_WAIT)
+                return min(wait, LONGEST_WATCH / SECOND)
     return 0

@@ -15,6 +15,7 @@ from tidelog.log.port import Log, LogError, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.util.clock import gather
 from tidelog.util.together import both
+from tidelog_events.declarations import LONGEST_WATCH
 from tidelog_events.identity import Partition, QueueName, WorkerId, application_in
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read.roster import LiveWorker, Roster
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 _BEHIND_SECONDS: Final = 10
 """An engine or a projector is far behind if it has not handled a record that is this old."""
-_IDLE_SECONDS: Final = 200
+_IDLE_SPAN: Final = 3 * LONGEST_WATCH + 20 * SECOND
 """An engine that neither answers a worker nor takes it for gone within this time is away."""
 
 
@@ -94,7 +95,7 @@ async def _without_current_engine(
             if not keeps_roster(entry):
                 return False
             position = saved_position(entry)
-            if commands.partition in served and now - position.now > _IDLE_SECONDS * SECOND:
+            if commands.partition in served and now - position.now > _IDLE_SPAN:
                 return False
             decided = position.inputs.commands
         if end <= decided or (old := await _end_of_old(log, commands, now)) <= decided:

@@ -18,7 +18,7 @@ from tidelog.core.state.declarations import DeclarationPart
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.roster import SILENCE_WITHOUT_INTERVAL, Rest, RosterMember
 from tidelog_events.commands import Claim
-from tidelog_events.declarations import LONGEST_INTERVAL, USUAL_INTERVAL
+from tidelog_events.declarations import LONGEST_INTERVAL, LONGEST_WATCH, USUAL_INTERVAL
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Micros, later
 from tidelog_events.parsing import invalid
@@ -35,9 +35,8 @@ from tidelog_events.transitions import (
 )
 from tidelog_events.wire import derive
 
-_WORKERS_PER_STEP: Final = 250
-_MAX_STEPS: Final = 4
-"""The interval grows in steps with the workers of a queue, so that they send it 17 idle commands a second."""
+_WORKERS_PER_STEP: Final = 200
+"""The interval grows in steps with the workers of a queue, so that they send it 13 idle commands a second."""
 _MAX_CLAIMED_QUEUES: Final = 1_000
 """Each queue that a worker adds by a claim repeats the others in an event. Further ones are not listed."""
 _MAX_RESTS: Final = 20
@@ -93,7 +92,7 @@ def _interval_for(state: PartitionState, command: Announce) -> Micros:
         workers = len(roster.members)
     else:
         return LONGEST_INTERVAL
-    return Micros(USUAL_INTERVAL * min(1 + workers // _WORKERS_PER_STEP, _MAX_STEPS))
+    return Micros(min(USUAL_INTERVAL * (1 + workers // _WORKERS_PER_STEP), LONGEST_WATCH))
 
 
 def note_claim(decision: Decision, command: Claim) -> None:

@@ -21,17 +21,15 @@ from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command, values_in
 from tidelog_events.commands import Claim, Command, Enqueue, PutSchedule
 from tidelog_events.completion import as_sent
+from tidelog_events.declarations import LONGEST_WATCH
 from tidelog_events.identity import ClientId
-from tidelog_events.instants import SECOND, Instant
+from tidelog_events.instants import Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
 from tidelog_events.specs import traceparent_in
 
 logger = logging.getLogger("tidelog.engine")
 
 _SHOWN_KEY_BYTES = 200
-_LONGEST_WAIT = 60 * SECOND
-"""A claim that waits up to this long is parked without a commit. For a longer wait, the offset is committed
-at once. Otherwise retention could delete the claim first, and a takeover would report it as lost."""
 _IN_COMMANDS = 0
 _IN_LINKS = 1
 """The position of a command begins with the number of its topic. Generated job ids depend on it."""
@@ -195,7 +193,8 @@ class Intake:
         is_forwarded = record.topic != self._commands_topic
         may_park_without_commit = False
         if type(command) is Claim and not is_forwarded:
-            may_park_without_commit = 0 < command.wait_seconds <= _LONGEST_WAIT
+            # Retention could delete a claim with a longer wait first, and a takeover would report it as lost.
+            may_park_without_commit = 0 < command.wait_seconds <= LONGEST_WATCH
             if record.offset < self._claims_from:  # its worker may be dead
                 if command.wait_seconds:
                     return
