@@ -53,7 +53,7 @@ def as_declared(
         return as_sent(command)
     is_awaited = is_awaited and command.reply_to is not None
     if is_declared or is_from_old_python(command):
-        if is_awaited and _must_be_encrypted(state, command):
+        if is_awaited and _is_exposed(state, command):
             return invalid(command, "payload", NOT_ENCRYPTED)
         return as_sent(command)
     if _has_provisional_job(state, command):
@@ -93,7 +93,7 @@ def _completed(
     declaration = declaration_for(state.job_types.named(command.wire_name), named_queue(command))
     if declaration is None:
         return as_sent(command)
-    if declaration.encrypted and _must_be_encrypted(state, command):
+    if declaration.encrypted and _is_exposed(state, command):
         raise InvalidValue(NOT_ENCRYPTED, ".payload")
     return completed(with_stated_constants(command, given), declaration, is_awaited=is_awaited)[0]
 
@@ -116,16 +116,6 @@ def warn_if_exposed(decision: Decision, event: Enqueued) -> None:
             "is stored in plain text, although its type is encrypted. Give the application that enqueues it "
             "the encryption, or put its schedule again with the keys",
         )
-
-
-def _must_be_encrypted(state: PartitionState, command: TypedCommand) -> bool:
-    """As `_is_exposed`, but not during the deploy that turns encryption on: some workers lack the keys."""
-    if not _is_exposed(state, command):
-        return False
-    owners = state.job_types.named(command.wire_name)
-    codes = [code for code in state.roster.declarations.code.values() if code.application in owners]
-    variants = [(code.application, code.job_types.get(command.wire_name)) for code in codes]
-    return not any(each and not each.encrypted and owners[owner].encrypted for owner, each in variants)
 
 
 def may_expose(state: PartitionState, command: Command) -> bool:

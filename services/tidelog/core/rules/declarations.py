@@ -10,7 +10,8 @@ it.
 | a schedule          | all workers of the application        | that of the newest worker          |
 | a job type          | the workers that have its handler     | that of the newest worker          |
 
-`queue_limits.py` and `declared_schedules.py` apply it to the first two.
+`queue_limits.py` and `declared_schedules.py` apply it to the first two. A job type becomes encrypted, or
+ceases to be, only once its workers agree. So a canary refuses no producer, and a stray worker exposes no job.
 """
 
 from tidelog.core.decision import Decision
@@ -55,11 +56,27 @@ def _review_application(decision: Decision, application: str, replies_to: Worker
 
 
 def live_job_types(state: PartitionState, application: str) -> dict[str, JobTypeDeclaration]:
-    """The job types that live workers of an application declare, each as the newest one does."""
-    newest_first = dict.fromkeys(
-        each.code for _, each in state.roster.of_application(application) if each.code
-    )
-    return {name: each for code in reversed(newest_first) for name, each in code.job_types.items()}
+    """The job types that live workers of an application declare, each with the declaration that applies."""
+    codes = dict.fromkeys(each.code for _, each in state.roster.of_application(application) if each.code)
+    variants: dict[str, list[JobTypeDeclaration]] = {}
+    for code in reversed(codes):
+        for wire_name, declaration in code.job_types.items():
+            variants.setdefault(wire_name, []).append(declaration)
+    return {
+        wire_name: _prevailing(each, state.job_types.named(wire_name).get(application), state.roster.is_whole)
+        for wire_name, each in variants.items()
+    }
+
+
+def _prevailing(
+    oldest_first: list[JobTypeDeclaration], in_force: JobTypeDeclaration | None, is_roster_whole: bool
+) -> JobTypeDeclaration:
+    """The newest declaration that leaves the encryption as it is, unless no worker may have such a one."""
+    if in_force is None:
+        return oldest_first[-1]
+    if agreeing := [each for each in oldest_first if each.encrypted == in_force.encrypted]:
+        return agreeing[-1]
+    return oldest_first[-1] if is_roster_whole else in_force
 
 
 def forget_unused_code(state: PartitionState, application: str) -> None:
