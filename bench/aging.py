@@ -82,7 +82,7 @@ async def _measure(case: str, jobs: int, dsn: str, folder: str) -> dict[str, flo
         while await database.fetchval(query) != 1:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
 
-    async with _up(settings, folder, TIDELOG_RETENTION_SUCCEEDED="1") as client:
+    async with _up(settings, folder, TIDELOG_RETENTION_SUCCEEDED="1s") as client:
         if case == "purged":
             await _burst(client, 2 * jobs)
         await client.enqueue(noop.job(), delay=86_400)

@@ -228,7 +228,7 @@ class Tidelog(Tool):
     async def clean_up(self) -> None:
         """Start the engine again with a retention that has passed, then let the log's cleaner run."""
         await self._engine.aclose()
-        async with process([sys.executable, *role("engine")], {"TIDELOG_RETENTION_SUCCEEDED": "1"}):
+        async with process([sys.executable, *role("engine")], {"TIDELOG_RETENTION_SUCCEEDED": "1s"}):
             await self._producer.resume_queue("bench", timeout=_TIMEOUT_SECONDS)
             async with asyncio.timeout(10 * _TIMEOUT_SECONDS):
                 while not await self.shows_ended(0):  # noqa: ASYNC110  there is no event for it

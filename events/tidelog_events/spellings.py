@@ -25,7 +25,9 @@ _UNITS: Final = {
     }.items()
     for name in names.split()
 }
+_NUMBER: Final = re.compile(r"\d+(\.\d+)?", re.ASCII)
 _PART: Final = re.compile(r"((?<!\d)\d++(?:\.\d++)?|\.\d++)\s*+([a-z]+)\s*", re.ASCII)
+_UNIT_ADVICE: Final = "such as 90min, 36h, 14d or 2w; m means minutes, so write months and years in days"
 _NOT_A_TIME: Final = "not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31"
 _STATES: Final = {state.lower(): state for state in JobState} | {
     "canceled": JobState.CANCELLED,
@@ -70,10 +72,27 @@ def parse_duration(text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        parts = _PART.findall(text)
+        return _sum_of_parts(text, f"must be a number of seconds, or a duration {_UNIT_ADVICE}")
+
+
+def parse_retention(value: object) -> float:
+    """The seconds after which something is deleted. The caller checks the range. Raises `ValueError`.
+
+    A number needs a unit: if it were meant as days, the data would be lost within seconds.
+    """
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    text = str(value).strip()
+    if _NUMBER.fullmatch(text):
+        raise ValueError(f"needs a unit: {text}s for seconds, {text}h for hours, or {text}d for days")
+    return _sum_of_parts(text, f"must be a duration with a unit, {_UNIT_ADVICE}")
+
+
+def _sum_of_parts(text: str, refusal: str) -> float:
+    parts = _PART.findall(text)
     # Units are lower case: `1M` might be meant as a month.
     if not parts or _PART.sub("", text).strip() or any(unit not in _UNITS for _, unit in parts):
-        raise ValueError("must be a number of seconds, or a duration such as 90m, 1h30m, 14d or 1w")
+        raise ValueError(refusal) from None
     return sum(float(number) * _UNITS[unit] for number, unit in parts)
 
 

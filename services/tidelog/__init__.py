@@ -60,7 +60,8 @@ if TYPE_CHECKING:
     from tidelog.client.lists.job_query import JobList
     from tidelog.client.sync import SyncClient
     from tidelog.explain.past.answers import HistoryIncomplete, KeyUsage, PastJob
-    from tidelog.explain.whatif.answer import UnknownQueue, WhatIf
+    from tidelog.explain.unknown_queue import UnknownQueue
+    from tidelog.explain.whatif.answer import WhatIf
     from tidelog.explain.whatif.question import BadQuestion
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
@@ -240,6 +241,7 @@ _PUBLIC_MODULES = (
     "tidelog.util.redaction",
     "tidelog.settings",
     "tidelog.explain.past.answers",
+    "tidelog.explain.unknown_queue",
     "tidelog.explain.why.answer",
     "tidelog.explain.why.timeline",
     "tidelog.handler.context",

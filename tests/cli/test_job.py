@@ -38,7 +38,7 @@ def test_a_running_job_that_was_cancelled(running: Installation) -> None:
 
 def test_the_log_has_all_events_of_all_jobs_with_an_id(installation: Installation) -> None:
     """Heartbeats, ended parents and the purge too; without Postgres."""
-    hasty = installation.having(retention_succeeded="1", remember="0.001", archive="on")
+    hasty = installation.having(retention_succeeded="1s", remember="0.001s", archive="on")
     with hasty.start("up", "shop:app", "--lease-seconds", "6", "--no-monitor") as process:
         process.expect("Tidelog is up")
         for number in range(2):

@@ -23,7 +23,7 @@ def test_only_the_command_and_the_setting_change_it(installation):
     assert retention(installation, "90d") == 90 * DAY
     assert installation.run("init").exit_code == 0
     assert re.search(r"tidelog\.transitions +90 d", installation.run("retention").stdout)
-    for wrong, message in (("3650", "needs a unit"), ("5m", "at least 1h"), ("soon", "must be forever")):
+    for wrong, message in (("3650", "needs a unit"), ("5m", "at least 1h"), ("1y", "years in days")):
         result = installation.run("retention", wrong)
         assert (result.exit_code, message in result.stderr) == (2, True)
     assert "TIDELOG_LOG_RETENTION" in installation.having(log_retention="90").run("init").stderr

@@ -15,7 +15,7 @@ from rocksdict import Options, Rdict
 FOLDER = Path(__file__).parent
 
 KEEP_EVERYTHING = {
-    f"TIDELOG_{name}": "1000000000"
+    f"TIDELOG_{name}": "1000000000s"
     for name in (
         "RETENTION_SUCCEEDED",
         "RETENTION_CANCELLED",

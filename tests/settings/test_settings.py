@@ -1,6 +1,7 @@
 """Reading settings from the environment and from `tidelog.toml`, and the messages about invalid ones."""
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -70,7 +71,7 @@ def test_variables_are_read(set_variables: SetVariables) -> None:
         POSTGRES="postgresql://me:secret@db/jobs",
         PREFIX="prod.tidelog",
         PARTITIONS="24",
-        RETENTION_SUCCEEDED="90",
+        RETENTION_SUCCEEDED="90s",
         RETENTION_CANCELLED="1.5h",
         RETENTION_DEAD_LETTERED="30d",
         RETENTION_QUARANTINED="45 m",
@@ -108,11 +109,28 @@ def test_variables_are_read(set_variables: SetVariables) -> None:
         assert SESAME not in shown
 
 
+@pytest.mark.parametrize(
+    "name", [name for name in Settings.model_fields if re.search("retention|remember|grace", name)]
+)
+def test_a_number_without_a_unit_deletes_nothing(folder, set_variables, name):
+    refusal = "needs a unit: 7200s for seconds, 7200h for hours, or 7200d for days"
+    with pytest.raises(SettingsError, match=refusal):
+        Settings(**{name: 7200})
+    (folder / "tidelog.toml").write_text(f"{name} = 7200")
+    with pytest.raises(SettingsError, match=refusal):
+        Settings()
+    set_variables(**{name.upper(): "7200"})
+    with pytest.raises(SettingsError, match=f"TIDELOG_{name.upper()}='7200': {refusal}"):
+        Settings()
+    copy = Settings(**Settings(**{name: "7200s"}).model_dump())
+    assert getattr(copy, name) == 7200
+
+
 def test_arguments_override_variables_which_override_the_file(
     folder: Path, set_variables: SetVariables
 ) -> None:
     (folder / "tidelog.toml").write_text(
-        'prefix = "file"\npartitions = 3\nhistory = "transitions"\nretention_succeeded = 60\n'
+        'prefix = "file"\npartitions = 3\nhistory = "transitions"\nretention_succeeded = "60s"\n'
     )
     set_variables(PARTITIONS="4", HISTORY="off")
     settings = Settings(history=History.DETAIL)
@@ -133,8 +151,8 @@ def test_arguments_override_variables_which_override_the_file(
             {"PARTITIONS": "x", "HISTORY": "y"},
             r"TIDELOG_PARTITIONS='x': .*; TIDELOG_HISTORY='y': must be 'off', ",
         ),
-        ({"RETENTION_SUCCEEDED": "2 months"}, r"'2 months': must be a number of seconds, or a duration"),
-        ({"RETENTION_CANCELLED": "0"}, r"TIDELOG_RETENTION_CANCELLED='0': must be more than 0"),
+        ({"RETENTION_SUCCEEDED": "2 months"}, r"'2 months': .* m means minutes, so write months"),
+        ({"RETENTION_CANCELLED": "0s"}, r"TIDELOG_RETENTION_CANCELLED='0s': must be more than 0"),
         ({"PROJECTION_DELAY": "500"}, r"TIDELOG_PROJECTION_DELAY='500': must be 0 to 1 seconds"),
         ({"ARCHIVE": "14d"}, r"TIDELOG_ARCHIVE='14d': must be on or off"),
         (

@@ -78,7 +78,7 @@ def test_the_access_file_may_have_a_byte_order_mark(folder):
     assert file.rules().token(token).name == "ci"
 
 
-@pytest.mark.parametrize("week", ["1w", "6d 24h", timedelta(weeks=1), 604_800])
+@pytest.mark.parametrize("week", ["1w", "6d 24h", timedelta(weeks=1), "604800s"])
 def test_durations(week):
     assert Settings(retention_succeeded=week).retention_succeeded == 604_800
 

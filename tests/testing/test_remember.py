@@ -39,6 +39,6 @@ async def test_the_harness_follows_the_setting_remember_and_no_other(app, monkey
 
 
 async def test_the_harness_follows_settings_that_the_application_was_given():
-    app = App(Settings(remember=1))
+    app = App(Settings(remember="1s"))
     app.job("greet")(greet)
     assert await runs_with_one_key_every_other_day(app) == 3

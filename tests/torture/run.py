@@ -209,10 +209,10 @@ async def run_audited(
         log=database if bootstrap is None else f"kafka://{bootstrap}",
         prefix=f"torture-{uuid4().hex[:8]}",
         partitions=_PARTITIONS,
-        retention_succeeded=options.retention,
-        retention_cancelled=options.retention,
-        retention_dead_lettered=options.retention,
-        retention_quarantined=options.retention,
+        retention_succeeded=f"{options.retention}s",
+        retention_cancelled=f"{options.retention}s",
+        retention_dead_lettered=f"{options.retention}s",
+        retention_quarantined=f"{options.retention}s",
     )
     await initialise(settings)
     await encrypted.store_data_keys(database)
@@ -288,7 +288,7 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         "TIDELOG_PREFIX": settings.prefix,
         "TIDELOG_PARTITIONS": str(settings.partitions),
         **{
-            f"TIDELOG_RETENTION_{state}": str(options.retention)
+            f"TIDELOG_RETENTION_{state}": f"{options.retention}s"
             for state in ("SUCCEEDED", "CANCELLED", "DEAD_LETTERED", "QUARANTINED")
         },
         HANDLER_JOURNAL: str(folder / "handlers.jsonl"),

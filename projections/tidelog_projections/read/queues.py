@@ -130,6 +130,14 @@ async def listed(connection: Connection, *, after: str = "", limit: int | None =
     return [row["queue"] for row in await connection.fetch(_LISTED, storable(after), limit)]
 
 
+async def exists(connection: Connection, queue: QueueName) -> bool:
+    """Whether a queue has a row or a job type. The second question needs a further grant."""
+    for table in ("queues", "job_types"):
+        if await connection.fetchval(f"SELECT EXISTS (SELECT FROM tidelog.{table} WHERE queue = $1)", queue):
+            return True
+    return False
+
+
 async def loads(
     connection: Connection, now: Instant | None = None, queue: QueueName | None = None
 ) -> list[QueueLoad]:

@@ -96,7 +96,10 @@ def exit_code(error: TidelogError) -> int:
 def result_of(error: TidelogError) -> str | None:
     """The contract's name for the result of a command; None for other errors."""
     from tidelog.client.errors import CommandRefused
+    from tidelog.explain.unknown_queue import UnknownQueue
 
+    if isinstance(error, UnknownQueue):
+        return "NotFound"
     if isinstance(error, CommandRefused):
         return error.result.value
     return error.result if isinstance(error, CommandFailed) else None

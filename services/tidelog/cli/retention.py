@@ -41,10 +41,6 @@ async def retention(
     from tidelog.log.port import Cleanup
     from tidelog.settings import read_log_retention
 
-    if duration is not None and duration.strip().isdecimal():
-        raise UsageError(
-            f"DURATION needs a unit: {duration.strip()}d for days, {duration.strip()}h for hours."
-        )
     try:
         wanted = None if duration is None else read_log_retention(duration)
     except ValueError as error:

@@ -6,7 +6,7 @@ import typer
 
 from tidelog.cli.common import lazy_log, open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_line, print_table
-from tidelog.cli.exits import CommandFailed, UsageError
+from tidelog.cli.exits import UsageError
 from tidelog.cli.options import JsonOption, parse_queue, parse_time
 from tidelog.cli.progress import ProgressBar
 from tidelog.util.formatting import plural, seconds
@@ -82,8 +82,6 @@ async def what_if(
         try:
             with ProgressBar("") as bar:
                 found = await answer.what_if(log, settings.topics, projection, question, progress=bar.show)
-        except answer.UnknownQueue as error:
-            raise CommandFailed("NotFound", str(error)) from None
         except BadQuestion as error:
             raise UsageError(str(error)) from None
     if as_json:

@@ -131,6 +131,12 @@ class Installation:
         """The declarations of a wire name that are in force."""
         return self._partitions[0].job_types.named(wire_name)
 
+    def has_queue(self, name: QueueName) -> bool:
+        """Whether a queue has a setting, or is that of a declared job type."""
+        if any(name in partition.settings for partition in self._partitions):
+            return True
+        return any(entry.declaration.queue == name for entry in self._partitions[0].job_types.values())
+
     def read(
         self, given: Mapping[str, Json], position: Position, *, is_declared: bool = False
     ) -> Iterator[Output]:

@@ -2,8 +2,6 @@
 
 import logging
 from collections.abc import Collection, Mapping
-from contextlib import suppress
-from datetime import timedelta
 from difflib import get_close_matches
 from typing import Final
 
@@ -13,7 +11,7 @@ from tidelog_events.fields import QUEUE, InvalidValue, read_fields
 from tidelog_events.identity import QueueName
 from tidelog_events.jsontext import Json
 from tidelog_events.limits import UNLIMITED, LimitName, Limits
-from tidelog_events.spellings import parse_duration, rate_fields
+from tidelog_events.spellings import parse_retention, rate_fields
 
 _logger: Final = logging.getLogger("tidelog.worker")
 
@@ -98,13 +96,10 @@ def _read_option(name: str, value: object) -> Json:
 
 
 def _read_retention(value: object) -> float:
-    """A number without a unit is refused: if it were meant as days, the jobs would be lost within seconds."""
-    if isinstance(value, timedelta):
-        return value.total_seconds()
-    if isinstance(value, str) and value.rstrip()[-1:].isalpha():
-        with suppress(ValueError):
-            return parse_duration(value)
-    raise InvalidValue(f'is {value!r}; write a duration with a unit, such as "90d" or "1h"', ".retention")
+    try:
+        return parse_retention(value)
+    except ValueError as error:
+        raise InvalidValue(f"is {value!r}; it {error}", ".retention") from None
 
 
 def check_queue_names(declared: Mapping[QueueName, Limits], used: Collection[QueueName]) -> None:

@@ -12,12 +12,20 @@ from os.path import expanduser, lexists
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar
 
-from pydantic import AfterValidator, BeforeValidator, ByteSize, Field, TypeAdapter, ValidationError
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    ByteSize,
+    Field,
+    PlainSerializer,
+    TypeAdapter,
+    ValidationError,
+)
 from pydantic_settings import NoDecode
 
 from tidelog.log.kafka.options import KAFKA_SCHEME
 from tidelog_events.instants import MAX_SECONDS
-from tidelog_events.spellings import in_seconds, parse_duration
+from tidelog_events.spellings import in_seconds, parse_duration, parse_retention
 from tidelog_postgres.address import PostgresAddress, is_postgres
 from tidelog_postgres.errors import InvalidAddress
 
@@ -49,7 +57,14 @@ def offline() -> Iterator[None]:
 
 
 def _read_duration(value: object) -> float:
-    seconds = in_seconds(value) if isinstance(value, timedelta) else parse_duration(str(value))
+    return _check_span(in_seconds(value) if isinstance(value, timedelta) else parse_duration(str(value)))
+
+
+def _read_retention(value: object) -> float:
+    return _check_span(parse_retention(value))
+
+
+def _check_span(seconds: float) -> float:
     if not 0 < seconds <= MAX_SECONDS:
         raise ValueError(f"must be more than 0 and at most {MAX_SECONDS} seconds")
     return seconds
@@ -66,10 +81,9 @@ def read_log_retention(value: object) -> float:
     """Seconds, or `inf` for `forever`. Raises `ValueError`."""
     if value == inf or (isinstance(value, str) and value.strip().lower() == "forever"):
         return inf
-    with suppress(ValueError):
-        if (seconds := _read_duration(value)) >= _MIN_LOG_RETENTION:
-            return seconds
-    raise ValueError("must be forever, or a duration of at least 1h, such as 90d")
+    if (seconds := _read_retention(value)) < _MIN_LOG_RETENTION:
+        raise ValueError("must be forever, or a duration of at least 1h, such as 90d")
+    return seconds
 
 
 def _read_path(value: str) -> str:
@@ -238,6 +252,12 @@ Outboxes = Annotated[
 Names = Annotated[Converted[tuple[str, ...]], NoDecode, BeforeValidator(_read_names)]
 PartitionCount = Annotated[int, BeforeValidator(_reject_bool), Field(ge=1, le=_MAX_PARTITIONS)]
 Duration = Annotated[Converted[float], BeforeValidator(_read_duration)]
+_WITH_UNIT: Final = PlainSerializer(lambda seconds: "forever" if seconds == inf else f"{seconds:f}s")
+RetentionTime = Annotated[
+    Converted[float], BeforeValidator(_read_retention), _WITH_UNIT, Field(validate_default=False)
+]
+"""A duration after which something is deleted. Only its default is a number."""
+LogRetention = Annotated[Converted[float], BeforeValidator(read_log_retention), _WITH_UNIT]
 AbsolutePath = Annotated[
     Converted[str],
     BeforeValidator(lambda value: str(value) if isinstance(value, Path) else value),

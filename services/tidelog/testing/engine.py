@@ -76,6 +76,11 @@ class VirtualEngine:
         """The declarations of a wire name that are in force."""
         return self._installation.job_types(wire_name)
 
+    def has_queue(self, queue: QueueName) -> bool:
+        """Whether a queue has ever had a job, has a setting, or is that of a declared job type."""
+        has_had_job = any(queue_of(event.job_id) == queue for event in self.ledger.enqueued())
+        return has_had_job or self._installation.has_queue(queue)
+
     def open_inbox(self, client_id: ClientId, inbox: Inbox) -> None:
         """Call `inbox` with each reply to this client, before `decide` returns."""
         self._inboxes[client_id] = inbox

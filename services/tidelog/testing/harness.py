@@ -23,7 +23,7 @@ from tidelog.core.state.retention import Retention
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
-from tidelog.settings import Duration, Settings, settings_with_store
+from tidelog.settings import RetentionTime, Settings, settings_with_store
 from tidelog.testing.announcement import announce, check_producer
 from tidelog.testing.assertions import Assertions, without_waiting
 from tidelog.testing.engine import Ledger
@@ -530,7 +530,7 @@ class _RememberOnly(BaseSettings):
 
     model_config = Settings.model_config
 
-    remember: Duration = Settings.model_fields["remember"].default
+    remember: RetentionTime = Settings.model_fields["remember"].default
 
     @classmethod
     def settings_customise_sources(cls, *arguments: Any, **sources: Any) -> Any:

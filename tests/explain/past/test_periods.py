@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tidelog import App, InvalidCommand, JobContext, KeyUsage, Retry, Snooze, StrictContext
+from tidelog import App, InvalidCommand, JobContext, KeyUsage, Retry, Snooze, StrictContext, UnknownQueue
 from tidelog.encryption import Encryption, Keys
 from tidelog.explain.past import worksheet
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
@@ -181,3 +181,13 @@ async def test_no_answer_has_a_payload_or_an_encrypted_message():
 def test_a_wrong_filter_is_named(filters, error, message):
     with SyncHarness(app) as h, pytest.raises(error, match=message):
         list(h.past_jobs(**{"since": h.now, **filters}))
+
+
+def test_a_misspelt_queue_is_an_error_and_a_quiet_one_is_empty():
+    with SyncHarness(app) as h:
+        h.enqueue(work.job(), queue="other")
+        h.advance(60)
+        for quiet in ("other", "approvals"):
+            assert list(h.key_usage(since=h.now, queue=quiet)) == []
+        with pytest.raises(UnknownQueue, match="There is no queue hoks"):
+            list(h.key_usage(since=h.now, queue="hoks"))

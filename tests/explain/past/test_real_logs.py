@@ -19,7 +19,7 @@ from tests.log.conformance.cluster import KafkaCluster
 from tests.one_process import OnRealLog, SharedLog, SharedStore
 from tests.providers.waiting import until
 
-from tidelog import App, Client, HistoryIncomplete, JobContext, Retry, Snooze, StrictContext
+from tidelog import App, Client, HistoryIncomplete, JobContext, Retry, Snooze, StrictContext, UnknownQueue
 from tidelog.core.installation import Installation as Core
 from tidelog.explain.past.answers import PastQuestion
 from tidelog.explain.past.reading import read_past
@@ -182,6 +182,12 @@ async def test_the_figures_equal_the_ledger_of_the_handlers(site, tmp_path):
     table = await run_command(installation, *asking, "--queue", "hooks", "--key", "acme", "--by-key")
     assert (table.returncode, table.stderr) == (0, "")
     assert table.stdout.splitlines()[1].split()[:8] == ["hooks", "acme", "9", "6", "3", "0", "16", "8"]
+    misspelt = await run_command(installation, *asking, "--queue", "hoks", "--by-key", "--json")
+    assert (misspelt.returncode, "There is no queue hoks" in misspelt.stderr) == (1, True)
+    later = period["until"] + timedelta(days=1)
+    assert [each async for each in client.key_usage(since=later, queue="hooks")] == []
+    with pytest.raises(UnknownQueue):
+        await anext(client.key_usage(since=later, queue="hoks"))
     assert "Reading the log" in await asyncio.to_thread(on_terminal, installation, *asking)
 
 

@@ -379,7 +379,7 @@ def test_only_a_projector_that_sees_the_observers_deletes_large_values(
         check=True,
     )
     site = Installation(tmp_path).having(log=f"kafka://{authorizer.address}", postgres=postgres_dsn)
-    site = site.having(prefix="large", partitions="1", large_values="postgres", large_values_grace="1")
+    site = site.having(prefix="large", partitions="1", large_values="postgres", large_values_grace="1s")
     succeed(site, "init")
     with psycopg.connect(postgres_dsn) as connection:
         connection.execute("INSERT INTO tidelog.large_values VALUES (repeat('0', 32), '1')")

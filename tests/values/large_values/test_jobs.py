@@ -345,7 +345,7 @@ async def test_small_values_and_those_over_the_limit_are_not_stored():
         {"large_values": "s4://key:hunter2@bucket"},
         {"large_values": "memory://values"},
         {"large_values_limit": "16"},
-        {"large_values_grace": "0"},
+        {"large_values_grace": "0s"},
     ],
 )
 def test_wrong_settings_are_refused_without_their_secrets(wrong):

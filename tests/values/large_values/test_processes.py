@@ -72,8 +72,8 @@ class Site:
 
     def purge_and_sweep(self):
         assert self.cli.run("observers", "forget", "watch").exit_code == 0
-        self.start("engine", retention_succeeded="1").expect("Serving partitions", SECONDS)
-        return self.start("projector", large_values_grace="1")
+        self.start("engine", retention_succeeded="1s").expect("Serving partitions", SECONDS)
+        return self.start("projector", large_values_grace="1s")
 
     def output(self, job_id):
         return self.client.wait(job_id, SECONDS).output_value
@@ -168,11 +168,11 @@ def test_ten_megabytes_survive_kills_between_store_and_log_and_leave_nothing(ope
     assert len(site.stored()) >= 6
 
     projector.stop()
-    site.start("projector", large_values_grace="1")
+    site.start("projector", large_values_grace="1s")
     assert site.sweep() == 3
     assert site.client.get(job_id).payload_value == {"text": text}
     engine.stop()
-    site.start("engine", retention_succeeded="1")
+    site.start("engine", retention_succeeded="1s")
     wait_until(lambda: not site.stored())
 
 
@@ -201,7 +201,7 @@ def test_a_call_gets_a_large_encrypted_output_through_a_takeover_and_without_a_p
         without_keys.result("default/a", timeout=SECONDS)
 
     engine.stop()
-    site.start("engine", retention_succeeded="1")
+    site.start("engine", retention_succeeded="1s")
     wait_until(lambda: site.client.get("default/a") is None)
     with pytest.raises(JobPurged):
         site.client.call("repeat", {"times": 1}, key="a", timeout=SECONDS)
@@ -223,7 +223,7 @@ def test_a_value_stays_for_the_outbox_the_engine_a_rerun_a_caller_and_an_observe
         connection.rollback()
     assert len(site.stored()) == 1
     site.stored(b'"orphan"')
-    projector = site.start("projector", large_values_grace="1")
+    projector = site.start("projector", large_values_grace="1s")
     projector.expect("No large values are deleted while an engine is behind", SECONDS)
     assert len(site.stored()) == 2
     engine = site.start("engine")
@@ -244,10 +244,10 @@ def test_a_value_stays_for_the_outbox_the_engine_a_rerun_a_caller_and_an_observe
     assert len(site.output(client.enqueue("repeat", {"times": 100_001}))) == 100_001
     worker.stop()  # or each sweep would wait for the reply to its parked claim
     engine.stop()
-    site.start("engine", retention_succeeded="1", retention_cancelled="1")
+    site.start("engine", retention_succeeded="1s", retention_cancelled="1s")
     wait_until(lambda: {each.job_id for each in client.jobs()} == {copy, caller})
     projector.stop()
-    site.start("projector", large_values_grace="1").expect("while the observer 'watch' is behind", SECONDS)
+    site.start("projector", large_values_grace="1s").expect("while the observer 'watch' is behind", SECONDS)
     assert len(site.stored()) == 3
 
     (site.folder / "refuse").touch()
@@ -308,7 +308,7 @@ def test_the_dashboard_offers_downloads_and_the_archive_keeps_them(open_site, po
     staging = asyncio.run(create_database(postgres_server))
     try:
         assert site.cli.having(log=staging, postgres=staging).run("init").exit_code == 0
-        with site.start("projector", log=staging, postgres=staging, large_values_grace="1") as other:
+        with site.start("projector", log=staging, postgres=staging, large_values_grace="1s") as other:
             other.expect("an installation with another Postgres has used the same store", SECONDS)
     finally:
         asyncio.run(drop_database(postgres_server, staging))

@@ -31,7 +31,7 @@ GRACE = 3_600
 
 class SweptSite(OneProcess):
     def __init__(self, postgres, store, caplog, **settings):
-        super().__init__(postgres, large_values=store, large_values_grace=GRACE, **settings)
+        super().__init__(postgres, large_values=store, large_values_grace=f"{GRACE}s", **settings)
         self._caplog = caplog
 
     async def stored(self):

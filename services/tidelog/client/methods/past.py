@@ -11,7 +11,10 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.freshness import Writes
 from tidelog.client.lists.job_query import read_filters
 from tidelog.client.methods.base import ClientBase
+from tidelog.client.reading import ReadModel, Reads
 from tidelog.explain.past.answers import KeyUsage, PastJob, PastQuestion
+from tidelog.explain.unknown_queue import unknown_queue
+from tidelog_events.identity import QueueName
 from tidelog_events.instants import LAST_INSTANT, format_instant
 
 if TYPE_CHECKING:
@@ -62,6 +65,8 @@ class PastMethods(ClientBase):
         Raises:
             HistoryIncomplete: the log's retention has deleted events that the answer may need.
             InvalidCommand: a filter is malformed, or the period is empty.
+            UnknownQueue: there is no such queue. If the period has no job of the queue, the tables decide
+                that, so the errors of `get` are possible too.
             LogUnavailable: the log does not respond.
             ProjectionBehind: no engine has decided this client's enqueues in time.
         """
@@ -95,10 +100,23 @@ class PastMethods(ClientBase):
         await self.reads.log_showing(Writes.OWN_ACCEPTED, question.queue)
         with Worksheet(question) as sheet:
             await self._read_past(sheet, on_progress or (lambda *_: None))
+            await check_queue_exists(self.reads, sheet)
             if not allow_gaps and (gaps := sheet.gaps) is not None:
                 gaps.add_note("To get what the log still has, pass allow_gaps=True.")
                 raise gaps
             yield sheet
+
+
+async def check_queue_exists(reads: Reads[ReadModel], sheet: Worksheet) -> None:
+    """Raise `UnknownQueue` if a filled worksheet is empty only because its queue is misspelt."""
+    if (queue := sheet.question.queue) is None or sheet.has_jobs:
+        return
+
+    async def lookup(model: ReadModel) -> QueueName | None:
+        return queue if await model.has_queue(queue) else None
+
+    if await reads.find(Writes.NONE, queue, lookup) is None:
+        raise unknown_queue(queue)
 
 
 def past_question(

@@ -78,11 +78,13 @@ class Worksheet:
 
     Attributes:
         complete_since: set by the reader, if the log may have lost events of the period.
+        has_jobs: whether the period has a job of the question's queue, even one that the answer lacks.
     """
 
     def __init__(self, question: PastQuestion) -> None:
         self.question = question
         self.complete_since: Instant | None = None
+        self.has_jobs = False
         self._since = to_datetime(question.since)
         self._until = to_datetime(question.until)
         self._open: dict[JobId, JobTally] = {}
@@ -195,6 +197,7 @@ class Worksheet:
         jobs = [job for job in jobs if job.changed_at is not None and job.changed_at >= self._since]
         if question.queue is not None:
             jobs = [job for job in jobs if queue_of(job.job_id) == question.queue]
+        self.has_jobs = self.has_jobs or bool(jobs)
         if question.tag_groups:
             jobs = [job for job in jobs if has_tags(job.tags, question.tag_groups)]
         self._unknown_jobs += sum(job.enqueued_at is None for job in jobs)

@@ -7,6 +7,7 @@ from itertools import chain
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
+from tidelog.explain.unknown_queue import unknown_queue
 from tidelog.explain.whatif.question import BadQuestion, Question
 from tidelog.explain.whatif.recording import (
     Progress,
@@ -18,7 +19,6 @@ from tidelog.explain.whatif.recording import (
 from tidelog.explain.whatif.simulation import QueueSimulation, Run, as_recorded
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import at, plural, seconds
-from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.read import queue_past, queues
@@ -45,10 +45,6 @@ _ASSUMPTIONS: Final = (
         "claim takes, and order keys that a failure stopped."
     ),
 )
-
-
-class UnknownQueue(TidelogError):
-    """The queue has never had a job or a setting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +117,7 @@ async def find_queue(projection: Projection, queue: QueueName) -> QueueRow:
     """The settings that a queue has now. Raises `UnknownQueue`."""
     found = await projection.read(queues.loads, queue=queue)
     if not found:
-        raise UnknownQueue(f"There is no queue {queue}. It appears when its first job is enqueued.")
+        raise unknown_queue(queue)
     return found[0].settings
 
 

@@ -9,8 +9,9 @@ from starlette.responses import Response
 
 from tidelog.client.building.checking import check_queue
 from tidelog.client.freshness import Writes
+from tidelog.explain.unknown_queue import UnknownQueue
 from tidelog.explain.whatif import process
-from tidelog.explain.whatif.answer import UnknownQueue, WhatIf, find_queue
+from tidelog.explain.whatif.answer import WhatIf, find_queue
 from tidelog.explain.whatif.question import BadQuestion, Question, parse_changes
 from tidelog.monitor.api.common import V1, Queue, Viewer, connections_of, json_response, returns
 from tidelog.monitor.problems import Problem
