@@ -11,8 +11,9 @@ from tests.roles.worker.fleet import Fleet
 from tests.roles.worker.simulation import Simulation
 
 from tidelog.roles.worker.driver_port import Appended, Drain, Retire, Unconfirmed
-from tidelog.roles.worker.outcomes import returned
+from tidelog.roles.worker.outcomes import returned, succeeded
 from tidelog_events.instants import SECOND
+from tidelog_events.jsontext import JsonBytes
 from tidelog_events.transitions import Cancelled, Leased, LeaseExpired, QueuePaused, Returned, Succeeded
 
 SHORT = 0.001
@@ -336,10 +337,16 @@ def test_a_success_that_the_log_may_lose_frees_no_slot(end):
     assert sim.started == []
 
 
-def test_any_other_outcome_keeps_its_slot_until_the_engine_replies():
+def with_follow_up(job):
+    """The engine may refuse the follow-up, and with it the success."""
+    return succeeded(job, b"null", follow_ups=(JsonBytes(b'{"wire_name":"next"}'),))
+
+
+@pytest.mark.parametrize("outcome_of", [returned, with_follow_up])
+def test_any_other_outcome_keeps_its_slot_until_the_engine_replies(outcome_of):
     sim, claim, jobs = asking_ahead()
     sim.grant(claim, *jobs, more_due=True)
-    sim.end(jobs[0], outcome=returned(jobs[0]))
+    sim.end(jobs[0], outcome=outcome_of(jobs[0]))
     [report] = sim.sent
     sim.step(Appended(sent_ids(sim), is_durable=True))
     assert (sim.started, report.can_wait) == ([], False)
