@@ -68,58 +68,13 @@ def asyncapi(
 ) -> Schema:
     """The document, in AsyncAPI 3.0. With `is_encrypted`, the payloads of handlers must be envelopes."""
     schemas: dict[str, Schema] = {"Envelope": _ENVELOPE} if is_encrypted else {}
-    for topic, document in (
-        ("commands", command_schema()),
-        ("transitions", transition_schema()),
-        ("replies", reply_schema()),
-    ):
-        for name, each in document.pop("$defs").items():
-            schemas[f"{topic}.{name}"] = {"title": _title(f"{topic}.{name}"), **_adapt(each, topic)}
-        schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
+    schemas |= _topic_schemas()
     schemas |= _job_schemas([job for job in jobs if not _has_sink(job)], AsWorkersConvert(), "models")
     schemas |= _job_schemas([job for job in jobs if _has_sink(job)], WithAliases(), "sinks")
-
-    commands = {
-        kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
-    }
-    commands["array"] = _message("array", _array(_ref("commands")), "Commands for one partition, in order.")
-    events = {cls.TYPE: _event(cls.TYPE, _ref(f"transitions.{cls.__name__}")) for cls in TRANSITION_CLASSES}
     for job in jobs:
-        name = _name(job)
-        if job.signature.keeps_extra_fields:
-            schemas[f"payload.{name}"]["properties"][UNSET_FIELDS] = _UNSET_FIELDS
-        enqueue, succeeded = f"enqueue.{name}", f"succeeded.{name}"
-        own = _enqueue_fields(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
-        schemas[enqueue] = _narrowed(enqueue, schemas["commands.Enqueue"], own)
-        description = getdoc(job if isinstance(job, JobType) else job.function)
-        commands[enqueue] = _command(enqueue, _ref(enqueue), description, _constant(job.queue))
-        declared = job if isinstance(job, JobType) else job.job_type
-        commands[enqueue]["x-declared-options"] = options_in(declared.options.declaration)
-        fields = {"wire_name": _constant(job.wire_name), "output": _value(f"output.{name}", is_encrypted)}
-        schemas[succeeded] = _narrowed(succeeded, schemas["transitions.Succeeded"], _having(fields))
-        events[succeeded] = _event("succeeded", _ref(succeeded)) | {"name": succeeded}
-    if jobs:
-        _exclude(commands["enqueue"], [_identity(job) for job in jobs])
-        _exclude(events["succeeded"], [_having({"wire_name": {"enum": [job.wire_name for job in jobs]}})])
-    schemas["all"] = {
-        "description": "No message has this schema. It lets a generator make all types from one root.",
-        "type": "object",
-        "properties": {name: _ref(name) for name in schemas if "." in name},
-    }
-
-    reply = {"oneOf": [_ref("replies"), _array(_ref("replies"))]}
-    replies = {"reply": _message("reply", reply, key={"type": ["string", "null"]})}
-    reject = {
-        "name": "reject",
-        "contentType": "application/octet-stream",
-        "headers": _having({"reason": _STRING}),
-    }
-    channels = {
-        "commands": {"address": topics.commands, "description": _COMMANDS, "messages": commands},
-        "transitions": {"address": topics.transitions, "description": _TRANSITIONS, "messages": events},
-        "replies": {"address": topics.replies, "description": _REPLIES, "messages": replies},
-        "rejects": {"address": topics.rejects, "description": _REJECTS, "messages": {"reject": reject}},
-    }
+        schemas |= _typed_message_schemas(job, schemas, is_encrypted=is_encrypted)
+    schemas["all"] = _root_schema(schemas)
+    channels = _channels(topics, jobs)
     return {
         "asyncapi": "3.0.0",
         "info": {"title": title, "version": "1", "description": _INTRODUCTION},
@@ -134,6 +89,81 @@ def asyncapi(
         },
         "components": {"schemas": schemas},
     }
+
+
+def _topic_schemas() -> dict[str, Schema]:
+    """The schemas of all commands, events and replies, and for each topic their union."""
+    documents = {"commands": command_schema(), "transitions": transition_schema(), "replies": reply_schema()}
+    schemas: dict[str, Schema] = {}
+    for topic, document in documents.items():
+        for name, each in document.pop("$defs").items():
+            schemas[f"{topic}.{name}"] = {"title": _title(f"{topic}.{name}"), **_adapt(each, topic)}
+        schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
+    return schemas
+
+
+def _typed_message_schemas(job: _Job, schemas: dict[str, Schema], *, is_encrypted: bool) -> dict[str, Schema]:
+    """The schemas of the `enqueue` and the `succeeded` of a job type."""
+    name = _name(job)
+    enqueue, succeeded = f"enqueue.{name}", f"succeeded.{name}"
+    sent = _enqueue_fields(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
+    ended = _having({"wire_name": _constant(job.wire_name), "output": _value(f"output.{name}", is_encrypted)})
+    return {
+        enqueue: _narrowed(enqueue, schemas["commands.Enqueue"], sent),
+        succeeded: _narrowed(succeeded, schemas["transitions.Succeeded"], ended),
+    }
+
+
+def _root_schema(schemas: dict[str, Schema]) -> Schema:
+    return {
+        "description": "No message has this schema. It lets a generator make all types from one root.",
+        "type": "object",
+        "properties": {name: _ref(name) for name in schemas if "." in name},
+    }
+
+
+def _channels(topics: Topics, jobs: Sequence[_Job]) -> dict[str, Schema]:
+    """Each topic with its messages."""
+    commands, events = _command_messages(jobs), _event_messages(jobs)
+    reply = {"oneOf": [_ref("replies"), _array(_ref("replies"))]}
+    replies = {"reply": _message("reply", reply, key={"type": ["string", "null"]})}
+    reject = {
+        "name": "reject",
+        "contentType": "application/octet-stream",
+        "headers": _having({"reason": _STRING}),
+    }
+    return {
+        "commands": {"address": topics.commands, "description": _COMMANDS, "messages": commands},
+        "transitions": {"address": topics.transitions, "description": _TRANSITIONS, "messages": events},
+        "replies": {"address": topics.replies, "description": _REPLIES, "messages": replies},
+        "rejects": {"address": topics.rejects, "description": _REJECTS, "messages": {"reject": reject}},
+    }
+
+
+def _command_messages(jobs: Sequence[_Job]) -> dict[str, Schema]:
+    commands = {
+        kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
+    }
+    commands["array"] = _message("array", _array(_ref("commands")), "Commands for one partition, in order.")
+    for job in jobs:
+        name = f"enqueue.{_name(job)}"
+        description = getdoc(job if isinstance(job, JobType) else job.function)
+        declared = job if isinstance(job, JobType) else job.job_type
+        commands[name] = _command(name, _ref(name), description, _constant(job.queue))
+        commands[name]["x-declared-options"] = options_in(declared.options.declaration)
+    if jobs:
+        _exclude(commands["enqueue"], [_identity(job) for job in jobs])
+    return commands
+
+
+def _event_messages(jobs: Sequence[_Job]) -> dict[str, Schema]:
+    events = {cls.TYPE: _event(cls.TYPE, _ref(f"transitions.{cls.__name__}")) for cls in TRANSITION_CLASSES}
+    for job in jobs:
+        name = f"succeeded.{_name(job)}"
+        events[name] = _event("succeeded", _ref(name)) | {"name": name}
+    if jobs:
+        _exclude(events["succeeded"], [_having({"wire_name": {"enum": [job.wire_name for job in jobs]}})])
+    return events
 
 
 def _message(name: str, payload: Schema, description: str | None = None, key: Schema = _STRING) -> Schema:
@@ -227,21 +257,32 @@ def _job_schemas(jobs: Sequence[_Job], generator: GenerateJsonSchema, namespace:
     models: dict[str, Schema] = {str(name): model for name, model in found.items()}
     schemas: dict[str, Schema] = {}
     for (name, mode), reference in references.items():
-        schema = models.pop(reference["$ref"].removeprefix("#/$defs/"))
-        if mode == "serialization":
-            schema = schema["properties"].get("value", {})
-        else:
-            for argument in schema["properties"].values():
-                # The default is always null, and only marks the argument as optional.
-                argument.pop("default", None)
-            if "required" not in schema:
-                schema["type"] = ["object", "null"]
+        model = models.pop(reference["$ref"].removeprefix("#/$defs/"))
+        schema = model["properties"].get("value", {}) if mode == "serialization" else _as_payload(model)
         schemas[name] = _adapt(schema, namespace) | {"title": _title(name)}
-    for model in models.values():
-        is_closed = model.get("additionalProperties", True) is not True
-        if is_closed and model.get("properties", {}).keys() - model.get("required", ()):
+    for job in jobs:
+        if job.signature.keeps_extra_fields:
+            schemas[f"payload.{_name(job)}"]["properties"][UNSET_FIELDS] = _UNSET_FIELDS
+    for name, model in models.items():
+        if _must_name_unset_fields(model):
             model["properties"][UNSET_FIELDS] = _UNSET_FIELDS
-    return schemas | {f"{namespace}.{name}": _adapt(model, namespace) for name, model in models.items()}
+        schemas[f"{namespace}.{name}"] = _adapt(model, namespace)
+    return schemas
+
+
+def _as_payload(arguments: Schema) -> Schema:
+    """Change the model of a handler's arguments into the schema of its payloads."""
+    for argument in arguments["properties"].values():
+        argument.pop("default", None)  # it is always null, and only marks the argument as optional
+    if "required" not in arguments:
+        arguments["type"] = ["object", "null"]
+    return arguments
+
+
+def _must_name_unset_fields(model: Schema) -> bool:
+    """Whether a model has optional fields, and would refuse the member that lists the unset ones."""
+    is_closed = model.get("additionalProperties", True) is not True
+    return is_closed and bool(model.get("properties", {}).keys() - model.get("required", ()))
 
 
 def _adapt(schema: Any, namespace: str) -> Any:

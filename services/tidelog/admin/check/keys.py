@@ -54,6 +54,13 @@ def keys_of(job: LiveJob | Enqueued | SchedulePayload) -> dict[str, str]:
     return {option: key for option, key in keys.items() if key is not None}
 
 
+class _Arguments(NamedTuple):
+    """The JSON of a job's arguments, and their texts after the application's validators."""
+
+    payload: bytes
+    text_of: TextOf
+
+
 class _JobOrigin(NamedTuple):
     source: str
     queue: str
@@ -131,31 +138,39 @@ class KeyCheck:
             return
         if (arguments := _arguments(definition, payload)) is None:
             return  # the job has another finding
-        payload, text_of = arguments
-        if new.data_key is not None and _is_refused(job.wire_name, new, text_of):
+        if new.data_key is not None and _is_refused(job.wire_name, new, arguments.text_of):
             self._report.add(job, _REFUSED)
         for option in options:
-            key, comparison = keys[option], self._comparisons[job.wire_name, option]
-            new_key = declared_key(job.wire_name, new, option, text_of)
-            if key == new_key:
-                comparison.agrees = True
-                group = comparison.kept
-            elif old is not None and _template(old, option):
-                if key != declared_key(job.wire_name, old, option, payload):
-                    continue  # its sender has chosen it
-                comparison.differs = True
-                group = comparison.changed
-            elif key == _plain_text(new, option, text_of):
-                comparison.agrees = True
-                group = comparison.marked
-            elif new_key is None:
-                continue  # the template gives it none, so it has inherited the key, or got it from its sender
-            else:
-                group = comparison.unexplained
-            if job.source != "log" or option == "key":
-                group.add(job)
-            if option == "concurrency_key" and self._has_controls(job.queue, key):
-                group.controlled.add(key)
+            group = self._classify(job.wire_name, option, keys[option], arguments)
+            if group is not None:
+                self._count(group, job, option, keys[option])
+
+    def _classify(self, wire_name: str, option: str, key: str, arguments: _Arguments) -> _KeysInUse | None:
+        """The group of a stored key in its comparison. None if no template has given the key."""
+        new, old = self._definitions[wire_name].job_type.options.declaration, self._old.get(wire_name)
+        comparison = self._comparisons[wire_name, option]
+        new_key = declared_key(wire_name, new, option, arguments.text_of)
+        if key == new_key:
+            comparison.agrees = True
+            return comparison.kept
+        if old is not None and _template(old, option):
+            if key != declared_key(wire_name, old, option, arguments.payload):
+                return None  # its sender has chosen it
+            comparison.differs = True
+            return comparison.changed
+        if key == _plain_text(new, option, arguments.text_of):
+            comparison.agrees = True
+            return comparison.marked
+        if new_key is None:
+            return None  # the template gives it none, so it has inherited the key, or got it from its sender
+        return comparison.unexplained
+
+    def _count(self, group: _KeysInUse, job: JobShape, option: str, key: str) -> None:
+        """Count a key where it still matters. Of a job that only the log has, that is its id and controls."""
+        if job.source != "log" or option == "key":
+            group.add(job)
+        if option == "concurrency_key" and self._has_controls(job.queue, key):
+            group.controlled.add(key)
 
     def finish(self) -> list[UsedTemplate]:
         """Report the findings. Returns the templates whose keys are in use, for a file of shapes."""
@@ -238,14 +253,14 @@ def _template(declaration: JobTypeDeclaration | None, option: str) -> str | None
     return getattr(declaration, option, None)
 
 
-def _arguments(definition: AnyJobDefinition, payload: bytes) -> tuple[bytes, TextOf] | None:
-    """The JSON of the arguments, and their texts after the application's validators. None if they fail."""
+def _arguments(definition: AnyJobDefinition, payload: bytes) -> _Arguments | None:
+    """The arguments in a payload. None if they do not fit the handler."""
     stored = None if definition.source is None else StoredRecord.parse(payload)
     if stored is not None:
         payload = stored.as_payload(definition.signature.parameters[0].name) or b""
     with suppress(Exception):  # validators are the application's
         arguments = definition.signature.decode_arguments(payload, is_record=stored is not None)
-        return payload, definition.job_type.options.texts_of(arguments)
+        return _Arguments(payload, definition.job_type.options.texts_of(arguments))
     return None
 
 
