@@ -160,10 +160,9 @@ SELECT now(), (SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $
 """
 _REPLACED: Final = """
 SELECT job_id FROM (
-    SELECT job_id, state, cancel_requested, terminal_at, caller FROM tidelog.jobs
+    SELECT job_id, terminal_at, caller FROM tidelog.jobs
     WHERE queue = $1 AND unique_key = $2 AND enqueue_sequence < $3 ORDER BY enqueue_sequence DESC LIMIT 1000
-) AS older WHERE terminal_at IS NULL AND (state = 'Leased' OR cancel_requested OR $5)
-    AND coalesce((caller ->> 'depth')::integer, 0) >= $4 LIMIT 1
+) AS older WHERE terminal_at IS NULL AND coalesce((caller ->> 'depth')::integer, 0) >= $4 LIMIT 1
 """
 _HOLDERS: Final = (
     "SELECT job_id, lease_owner AS worker_id, lease_expiry FROM tidelog.jobs"
@@ -216,9 +215,8 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         operations = program(job, await job_steps(connection, job.job_id), notes, now)
     replaced = None
     if job.state is JobState.SCHEDULED and job.unique_key is not None:
-        is_debounced = job.debounce_until is not None
         replaced = await connection.fetchval(
-            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller), is_debounced
+            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller)
         )
     is_superseded = False
     if job.state in REQUEUEABLE_STATES and job.unique_key is not None:

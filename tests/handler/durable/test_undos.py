@@ -437,11 +437,11 @@ async def test_dependents_and_the_order_key_wait_for_the_undos(a):
 async def test_a_replacing_job_waits_for_the_undos_of_the_replaced_one(a):
     job_id = await a.start(unique_key="k")
     await a.h.enqueue(a.act.job("new"), queue="default", unique_key="k", on_conflict="replace")
-    await a.expect(job_id, "Scheduled", [*BOOKED, "new"])
+    await a.expect(job_id, "Scheduled", BOOKED)
     new = await a.start(
         a.act.job("newer"), queue="default", unique_key="k", on_conflict="replace_half_done", delay=1
     )
-    await a.expect(job_id, effects=[*BOOKED, "new", "-hotel", "-flight", "newer"], cause=f"replaced-by:{new}")
+    await a.expect(job_id, effects=[*BOOKED, "-hotel", "-flight", "newer"], cause=f"replaced-by:{new}")
 
 
 # Dead letters

@@ -65,7 +65,7 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
         if ended.continue_on_failure and ended.stops_order:
             decision.emit(JobSkipped(**decision.fact_fields(ended), automatic=True))
         release_next(decision, ended)
-    if ended.debounce_until is not None:  # it may have held back a newer change
+    if ended.unique_key is not None:  # it may have held back a newer job
         decision.wake_claims(ended.queue)
     state = decision.state
     is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent

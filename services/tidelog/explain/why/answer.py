@@ -63,7 +63,7 @@ class ReasonCode(StrEnum):
     ORDER_STOPPED = "order_stopped"
     """The first job with its order key is dead-lettered or quarantined. Details as for `awaiting_turn`."""
     AWAITING_REPLACED = "awaiting_replaced"
-    """An older job with its unique key still runs an attempt or its undos. `unique_key`, `job_id`."""
+    """An older job with its unique key has not ended. `unique_key`, `job_id`."""
     LIMIT_REACHED = "limit_reached"
     """The queue has reached its concurrency limit. `queue`, `limit`, `leased`,
     `jobs`: [{`job_id`, `worker_id`, `lease_expiry`}], at most 16."""

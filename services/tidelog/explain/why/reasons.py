@@ -130,8 +130,8 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     if diagnostics.replaced is not None:
         yield Reason(
             ReasonCode.AWAITING_REPLACED,
-            f"It waits until {diagnostics.replaced}, which has the same unique key, has ended its run or "
-            f"its undos. For details: {suggest('why', diagnostics.replaced)}.",
+            f"It waits until {diagnostics.replaced}, which has the same unique key, has ended. "
+            f"For details: {suggest('why', diagnostics.replaced)}.",
             {"unique_key": job.unique_key, "job_id": diagnostics.replaced},
         )
     found = holds(_as_due(snapshot, job, queue))
