@@ -18,7 +18,13 @@ from tidelog_events.declared_options import declared_options
 from tidelog_events.fields import InvalidValue, read_fields
 from tidelog_events.identity import JobId, QueueName, queue_of
 from tidelog_events.jsontext import NULL, Json, JsonBytes, loads
-from tidelog_events.options import DECLARED_OPTIONS, NOT_IN_SCHEDULES, OptionTrait, options_with
+from tidelog_events.options import (
+    DECLARED_OPTIONS,
+    NOT_IN_SCHEDULES,
+    TEMPLATE_OPTIONS,
+    OptionTrait,
+    options_with,
+)
 from tidelog_events.specs import DebounceSpec
 from tidelog_events.template_values import UnfitArgument
 from tidelog_events.wire import Tags, merged_tags, read_tag
@@ -31,7 +37,7 @@ Declarations: TypeAlias = Mapping[str, JobTypeDeclaration]
 
 _CONSTANTS: Final = options_with(OptionTrait.CONSTANT)
 _DEFAULTS: Final = {name: getattr(Enqueue(wire_name=""), name) for name in _CONSTANTS}
-_ALL_TEMPLATES: Final = frozenset(options_with(OptionTrait.TEMPLATE))
+_ALL_TEMPLATES: Final = frozenset(TEMPLATE_OPTIONS)
 _KEY_FIELDS: Final = tuple(name for name in Enqueue.__struct_fields__ if name in _ALL_TEMPLATES - {"tags"})
 _NO_ARGUMENTS: Final = (NULL, b"{}")
 _MAX_SHOWN_CHARS: Final = 100
@@ -108,7 +114,10 @@ def completed(
     except UnfitArgument as error:
         if declaration.data_key is not None or _has_right_names(command.payload, declaration):
             raise InvalidValue(f"does not fit its job type: {error}", ".payload") from None
-        options = declared_options(command.wire_name, declaration, NULL, without=_ALL_TEMPLATES)
+        skipped |= _ALL_TEMPLATES
+        options = declared_options(command.wire_name, declaration, NULL, without=skipped)
+    if declaration.has_validators:
+        command = _with_unvalidated(command, declaration, skipped)
     data_key: Any = options.pop("data_key", None)
     return _with_options(command, declaration, options), data_key
 
@@ -127,6 +136,13 @@ def _overridden(command: TypedCommand) -> set[str]:
         if getattr(command, name, None) is not None:
             skipped.add(name)
     return skipped
+
+
+def _with_unvalidated(command: TypedT, declaration: JobTypeDeclaration, skipped: set[str]) -> TypedT:
+    """Record which options come from the payload as it was sent. Only a worker can run the validators."""
+    derived = {name for name in TEMPLATE_OPTIONS if getattr(declaration, name) and name not in skipped}
+    derived.update(command.unvalidated)
+    return replace(command, unvalidated=tuple(name for name in TEMPLATE_OPTIONS if name in derived))
 
 
 def _with_options(command: TypedT, declaration: JobTypeDeclaration, options: dict[str, Any]) -> TypedT:

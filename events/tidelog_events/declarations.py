@@ -96,8 +96,9 @@ class JobTypeDeclaration(msgspec.Struct, frozen=True, gc=False, omit_defaults=Tr
     """A job type: the `queue` and the options of its jobs, and the `retry` policy of its handler.
 
     The keys and the texts of tags are templates, and `values` says where a payload has what they name.
-    `arguments_schema` and `result_schema` are JSON Schemas, if the type has them. The payloads of an
-    `encrypted` type must never be stored in plain text.
+    With `has_validators`, code of the type may change these values as it reads them. `arguments_schema` and
+    `result_schema` are JSON Schemas, if the type has them. The payloads of an `encrypted` type must never be
+    stored in plain text.
     """
 
     queue: QueueField
@@ -112,6 +113,7 @@ class JobTypeDeclaration(msgspec.Struct, frozen=True, gc=False, omit_defaults=Tr
     data_key: _TemplateField | None = None
     tags: Annotated[Tags, TAGS.then(_check_tags)] = NO_TAGS
     values: Annotated[tuple[TemplateValue, ...], list_of(object_of(TemplateValue))] = ()
+    has_validators: bool = False
     arguments_schema: _SchemaField = NULL
     result_schema: _SchemaField = NULL
     encrypted: bool = False

@@ -16,12 +16,10 @@ from tidelog_events.identity import NOT_IN_KEY
 from tidelog_events.instants import to_seconds
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.key_texts import KeyBounds, KeyTemplate, parse_template
-from tidelog_events.options import OptionTrait, options_with
+from tidelog_events.options import TEMPLATE_OPTIONS, OptionTrait, options_with
 from tidelog_events.template_values import TemplateValue, UnfitArgument, ValueReader, undescribed_value
 
-KEY_OPTIONS: Final = tuple(
-    name for name in options_with(OptionTrait.TEMPLATE) if name not in ("debounce", "tags")
-)
+KEY_OPTIONS: Final = tuple(name for name in TEMPLATE_OPTIONS if name not in ("debounce", "tags"))
 """The options whose declaration is just a template."""
 
 TextOf: TypeAlias = Callable[[str], str | None]
@@ -70,6 +68,24 @@ def declared_key(
     if (template := dict(rules.keys).get(option)) is not None:
         with suppress(UnfitArgument):
             return template.render(payload if callable(payload) else rules.texts_in(payload))
+    return None
+
+
+def find_changed_value(
+    wire_name: str,
+    declaration: JobTypeDeclaration,
+    options: Container[str],
+    payload: bytes,
+    validated: TextOf,
+) -> tuple[str, str] | None:
+    """One of the options, and the name of a value in its template whose text the validators have changed."""
+    rules = _rules_of(wire_name, declaration)
+    sent = rules.texts_in(payload)
+    for option, template in (*rules.keys, *(("tags", template) for _, template in rules.tags)):
+        for name in template.names if option in options else ():
+            with suppress(UnfitArgument):  # the template has changed since the enqueue
+                if sent(name) != validated(name):
+                    return option, name
     return None
 
 

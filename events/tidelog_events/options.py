@@ -69,6 +69,8 @@ def options_with(any_of: OptionTrait, *, without: OptionTrait = OptionTrait.NONE
 
 DECLARED_OPTIONS: Final = options_with(OptionTrait.CONSTANT | OptionTrait.TEMPLATE)
 """What a job may get from the declaration of its type, besides its queue."""
+TEMPLATE_OPTIONS: Final = options_with(OptionTrait.TEMPLATE)
+"""The declared options that depend on the arguments of a job."""
 NOT_IN_SCHEDULES: Final = options_with(
     OptionTrait.CONSTANT | OptionTrait.TEMPLATE, without=OptionTrait.IN_SCHEDULES
 )

@@ -11,6 +11,8 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Unpack, cast, overload
 
+from msgspec.structs import replace
+
 from tidelog.client.building.catalog import Catalog
 from tidelog.client.building.enqueue_hooks import tags_from
 from tidelog.client.building.job_options import JobOptions
@@ -418,7 +420,7 @@ def _statement(job: NewJob, call: _SqlCall) -> tuple[str, dict[str, str]]:
     They are the fields of the command and of its `retry`, except for the job id. The last one is the setting
     that `functions.sql` explains.
     """
-    command = job.command()
+    command = replace(job.command(), unvalidated=())  # the setting has that field
     fields: dict[str, Any] = {"queue": job.queue, "prefix": call.prefix, **to_wire(command)}
     del fields["type"], fields["job_id"]
     fields |= {"key": job.job_id.removeprefix(f"{job.queue}/"), "payload": command.payload.decode()}
@@ -441,5 +443,7 @@ def _setting(job: NewJob, asks: Json) -> str:
     headers: tuple[Header, ...] = (DECLARED,)
     if job.bare is not None and not job.is_encrypted and Reference.parse(job.command().payload) is None:
         _, headers = split_command(job.sent_command())
+    elif (command := job.command()).unvalidated:
+        headers += split_command(command)[1]
     setting: dict[str, Json] = {"headers": [[name, value.decode()] for name, value in headers]}
     return dumps(setting if asks is None else setting | {"asks": asks}).decode()

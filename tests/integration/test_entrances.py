@@ -23,7 +23,10 @@ from tidelog.encryption import Encryption, Keys
 from tidelog.log.address import open_log
 
 SHOP = """\
+from typing import Annotated
 from uuid import UUID
+
+from pydantic import AfterValidator
 
 from tidelog import App, JobContext, Retry, StrictContext, job_type
 from tidelog.encryption import Encryption, Keys
@@ -45,9 +48,18 @@ def bill(tenant: str, order: int) -> int:
 def ship(parcel: UUID, to: str = "home") -> None: ...
 
 
+@app.job("greet", queue="billing", key="greet-{tenant}-{order}", concurrency_key="{tenant}")
+def greet(tenant: Annotated[str, AfterValidator(str.lower)], order: int) -> None: ...
+
+
 @starter.job("start", queue="starts", retry=Retry(max_attempts=1))
 def start(ctx: JobContext, job: dict) -> None:
     ctx.follow_up(job["wire_name"], job["payload"])
+
+
+@starter.job("await", queue="starts", retry=Retry(max_attempts=1))
+async def await_job(ctx: StrictContext, job: dict) -> None:
+    await ctx.call("child", job["wire_name"], job["payload"])
 
 
 @job_type("store-iban", queue="cards")
@@ -97,7 +109,7 @@ def site(
             for wire_name in ("bill", "store-card", "start"):
                 events.first(type="job_type_declared", wire_name=wire_name)
         site.installation.run("jobs")  # waits for the tables
-        assert connection.execute("SELECT count(*) FROM tidelog.job_types").fetchone() == (7,)
+        assert connection.execute("SELECT count(*) FROM tidelog.job_types").fetchone() == (9,)
         yield site
 
 
@@ -213,6 +225,42 @@ def test_the_same_job_through_every_entrance(
     records = [events.first(type="enqueued", job_id=job_id) for job_id in ids]
     expected = ["billing", 3, "acme", "acme", [{"tenant": "acme"}]]
     assert [[record.get(name) for name in OPTIONS] for record in records] == [expected] * len(ids)
+
+
+@pytest.mark.parametrize(("tenant", "end"), [("acme", "succeeded"), ("ACME", "quarantined")])
+def test_no_entrance_runs_a_job_with_a_key_that_its_validators_would_change(
+    site: Site,
+    api: httpx.Client,
+    producer: App,
+    sender: CommandSender,
+    events: TopicReader,
+    tenant: str,
+    end: str,
+) -> None:
+    def payload(order: int) -> dict[str, object]:
+        return {"tenant": tenant, "order": order}
+
+    def job(order: int) -> dict[str, object]:
+        return {"wire_name": "greet", "payload": payload(order)}
+
+    client = producer.sync_client()
+    api.post("/jobs", json=job(0)).raise_for_status()
+    in_sql(site, "greet", payload(1))
+    client.send("greet", payload(2))
+    with psycopg.connect(site.dsn) as connection:
+        outbox.enqueue(connection, "greet", payload(3), app=producer)
+    client.enqueue("start", {"job": job(4)})
+    client.enqueue("await", {"job": job(5)})
+    for partition in range(PARTITIONS):
+        sender.send({"type": "enqueue", **job(6 + partition)}, key="any key", partition=partition)
+    ids = [f"billing/greet-{tenant}-{order}" for order in range(6 + PARTITIONS)]
+
+    yearly = {"cron": "0 0 1 1 *", **job(0)}
+    sender.request("billing", type="put_schedule", schedule_id=f"billing/kafka-{tenant}", **yearly)
+    api.put(f"/schedules/billing/http-{tenant}", json=yearly).raise_for_status()
+    ids += [client.trigger_schedule(f"billing/{name}-{tenant}") for name in ("kafka", "http")]
+    for job_id in ids:
+        events.first(type=end, job_id=job_id)
 
 
 def test_each_front_can_override_and_remove_an_option(

@@ -10,9 +10,9 @@ from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import InvalidCommand
 from tidelog.handler.signature import DefinitionError, HandlerSignature, InvalidArguments, PayloadUndecodable
 from tidelog.handler.templates import Template
-from tidelog.handler.value_places import ValuePlace, text_at
+from tidelog.handler.value_places import ValuePlace, has_validators, text_at
 from tidelog_events.declarations import DeclaredDebounce, JobTypeDeclaration
-from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_options
+from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_options, find_changed_value
 from tidelog_events.identity import DEFAULT_QUEUE, QueueName
 from tidelog_events.instants import from_seconds
 from tidelog_events.jsontext import NULL, Json
@@ -65,6 +65,7 @@ class DeclaredOptions:
         self.declaration = JobTypeDeclaration(
             QueueName(given.get("queue", DEFAULT_QUEUE)),
             values=tuple(ValuePlace(name, signature).value for name in names),
+            has_validators=any(has_validators(signature.hints[path[0]]) for path in self._paths.values()),
             **declared,
         )
 
@@ -103,6 +104,20 @@ class DeclaredOptions:
             return text_at(arguments[path[0]], path[1:], name)
 
         return text_of
+
+    def refusal_of(
+        self, unvalidated: Sequence[str], payload: bytes, arguments: Mapping[str, object]
+    ) -> str | None:
+        """Why a job must not run with the options that were derived from its payload without validators."""
+        validated = self.texts_of(arguments)
+        found = find_changed_value(self._wire_name, self.declaration, unvalidated, payload, validated)
+        if found is None:
+            return None
+        option, name = found
+        return (
+            f"the {option} of {self._what} came from {name} as it was sent, but a validator changes that "
+            "value. Enqueue the job again with the value that the validator returns"
+        )
 
     def _checked(self, given: TypeOptions) -> dict[str, Any]:
         """The options as fields of the declaration, once a job with all of them has proved to be valid."""

@@ -5,8 +5,11 @@ It follows pydantic's core schema, which has the aliases and the defaults by whi
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from inspect import Parameter
 from typing import Any, Final
+
+from pydantic import TypeAdapter
 
 from tidelog.handler.hints import Schema
 from tidelog.handler.signature import HandlerSignature
@@ -26,6 +29,8 @@ _ANY: Final[Schema] = {"type": "any"}
 _WITH_FIELDS: Final = ("model-fields", "dataclass-args", "typed-dict")
 _INNER: Final = ("schema", "json_schema", "lax_schema")
 """Where a node that only wraps another has the one that reads JSON."""
+_WITH_CODE: Final = ("post_init", "custom_init", "validate_default")
+"""The settings by which a model, a dataclass or a default runs code, without a node for it."""
 _KINDS_OF_CHOICES: Final = {str: ValueKind.STR, int: ValueKind.INT, bool: ValueKind.BOOL}
 _CONFIG_OF_RULES: Final = {
     StringRule.STRIP: "str_strip_whitespace",
@@ -52,6 +57,18 @@ def text_at(value: object, path: Sequence[str], name: str) -> str | None:
     except KeyError, AttributeError:
         raise UnfitArgument(name, "is missing") from None
     return text_of(value, name)
+
+
+def has_validators(hint: Any) -> bool:
+    """Whether code may change a value of this type as it is read. That code may also only check it."""
+    return any(map(_runs_code, nodes_in(TypeAdapter(hint).core_schema)))
+
+
+def _runs_code(node: Schema) -> bool:
+    kind = str(node.get("type"))
+    if kind == "enum":
+        return any("_missing_" in vars(base) for base in node["cls"].__mro__ if base is not Enum)
+    return kind.startswith("function-") or any(map(node.get, _WITH_CODE))
 
 
 class ValuePlace:

@@ -41,6 +41,7 @@ DECLARED: Final = ("declared", b"1")
 _FIELDS_OF_0_12: Final = "new-fields"
 _FIELDS_OF_0_13: Final = "new-fields-13"
 _NEW_FIELDS: Final = frozenset({_FIELDS_OF_0_12, _FIELDS_OF_0_13})
+_OF_COMPLETION: Final = ("complete", "provisional", "without", "unvalidated")
 _DEFAULTS: Final = {field.name: field.default for cls in (Claim, OutcomeRow) for field in fields(cls)}
 """The encoder leaves out a duration only if it is the default object itself. An equal one is written."""
 
@@ -75,10 +76,11 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
 
 
 def _split_completion(command: TypedT) -> tuple[TypedT, tuple[Header, ...]]:
-    """An engine that applies no declarations needs none of the fields that say how to apply them."""
-    if (sent := as_sent(command)) is command:
+    """An engine that applies no declarations needs none of the fields about them."""
+    sent = as_sent(replace(command, unvalidated=()) if command.unvalidated else command)
+    if sent is command:
         return command, ()
-    values = {name: getattr(command, name, None) for name in ("complete", "provisional", "without")}
+    values = {name: getattr(command, name, None) for name in _OF_COMPLETION}
     stated = {name: value for name, value in values.items() if value not in (None, ())}
     return sent, ((_FIELDS_OF_0_13, encode(stated)),)
 

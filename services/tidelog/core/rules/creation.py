@@ -128,6 +128,7 @@ def _event_of(
     event.mode = command.mode
     event.batch = command.batch
     event.member_of = command.member_of
+    event.unvalidated = command.unvalidated
     copy_job_spec(command, event)
     event.deadline = deadline
     event.retry, event.pinned_retry = stored_retry(command.retry)

@@ -9,13 +9,14 @@ from hashlib import blake2b
 from itertools import chain, count
 from typing import Final, TypeAlias
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.dependencies import has_line
 from tidelog.core.state.partition import NO_LIMIT, PartitionState
-from tidelog.core.state.schedule_index import trigger_job_id
+from tidelog.core.state.schedule_index import ScheduleEntry, trigger_job_id
 from tidelog_events.bounds import MAX_LISTED_SKIPS
 from tidelog_events.causes import DEADLINE_PASSED
 from tidelog_events.commands import (
@@ -31,7 +32,6 @@ from tidelog_events.instants import SECOND, Instant, format_basic, later
 from tidelog_events.parsing import invalid
 from tidelog_events.replies import Result, TriggerReply
 from tidelog_events.retry import stored_retry
-from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import ScheduleSpec
 from tidelog_events.states import CatchUp, DependencyMode, JobState
 from tidelog_events.transitions import (
@@ -105,10 +105,13 @@ def _note_put(
     if (schedule.pinned_retry, schedule.owner, schedule.declared_by) != (is_pinned, owner, declared_by):
         schedule.pinned_retry, schedule.owner, schedule.declared_by = is_pinned, owner, declared_by
         state.schedules.changed[command.schedule_id] = None
+    if (schedule.unvalidated or ()) != command.unvalidated:
+        schedule.unvalidated = command.unvalidated or UNSET
+        state.schedules.changed[command.schedule_id] = None
     state.schedule_index.undeclared.discard(command.schedule_id)
 
 
-def _is_same(schedule: ScheduleRecord, command: PutSchedule) -> bool:
+def _is_same(schedule: ScheduleEntry, command: PutSchedule) -> bool:
     return all(getattr(schedule, name) == getattr(command, name) for name in ScheduleSpec.__struct_fields__)
 
 
@@ -170,7 +173,7 @@ def _is_repeat(state: PartitionState, command: TriggerSchedule, job_id: JobId) -
     return state.was_purged(job_id) if job is None else job.enqueue_command_id == command.command_id
 
 
-def _trigger(decision: Decision, command: TriggerSchedule, schedule: ScheduleRecord, job_id: JobId) -> None:
+def _trigger(decision: Decision, command: TriggerSchedule, schedule: ScheduleEntry, job_id: JobId) -> None:
     decision.emit(
         ScheduleTriggered(
             **decision.event_fields(),
@@ -184,7 +187,7 @@ def _trigger(decision: Decision, command: TriggerSchedule, schedule: ScheduleRec
 
 
 def _create_job(
-    decision: Decision, schedule: ScheduleRecord, job_id: JobId, due_time: Instant, actor: str | None = None
+    decision: Decision, schedule: ScheduleEntry, job_id: JobId, due_time: Instant, actor: str | None = None
 ) -> None:
     deadline = None if schedule.expires_in is None else later(due_time, schedule.expires_in)
     is_overdue = deadline is not None and deadline <= decision.now
@@ -208,6 +211,7 @@ def _create_job(
         mode=DependencyMode.ON_SUCCESS,
         parents_remaining=0,
         trace_context=None,
+        unvalidated=schedule.unvalidated or (),
         workflow_id=None,
         terminal_at=decision.now if is_overdue else None,
         terminal_cause=DEADLINE_PASSED.text if is_overdue else None,
@@ -248,13 +252,13 @@ def _tick_if_due(decision: Decision, schedule_id: ScheduleId) -> None:
     decision.cause = cause
 
 
-def _weight(schedule: ScheduleRecord) -> int:
+def _weight(schedule: ScheduleEntry) -> int:
     texts = chain.from_iterable((tag,) if isinstance(tag, str) else tag for tag in schedule.tags)
     size = len(schedule.payload) + _BYTES_PER_CHAR * sum(map(len, texts))
     return 1 + size // _WEIGHT_BYTES
 
 
-def _tick(decision: Decision, schedule: ScheduleRecord) -> int:
+def _tick(decision: Decision, schedule: ScheduleEntry) -> int:
     """Create or skip the job of each tick until now. Returns how many jobs were created."""
     try:
         cron = decision.state.schedule_index.cron_of(schedule)
@@ -281,7 +285,7 @@ def _tick(decision: Decision, schedule: ScheduleRecord) -> int:
     return len(jobs)
 
 
-def _jobs_to_create(decision: Decision, schedule: ScheduleRecord, cron: Cron) -> dict[Instant, JobId]:
+def _jobs_to_create(decision: Decision, schedule: ScheduleEntry, cron: Cron) -> dict[Instant, JobId]:
     """The ids of the jobs to create, by tick and in order of time."""
     if schedule.paused:
         return {}
@@ -322,7 +326,7 @@ def _text(error: NotACron | UnknownZone) -> str:
 
 
 def _recompute(
-    decision: Decision, schedule: ScheduleRecord, next_due: Instant | None, error: str | None
+    decision: Decision, schedule: ScheduleEntry, next_due: Instant | None, error: str | None
 ) -> None:
     decision.emit(
         ScheduleRecomputed(

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
+
 from tidelog.core.state.timers import Timers
 from tidelog_events.cron import BUNDLED, Cron, ZoneDatabase, read_cron
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
@@ -23,11 +25,15 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
         declared_by: the newest live worker of its application that declares it. 0.12.0 lists all, and the
             newest last. None if no worker has declared it since it became that application's, as for the
             schedule of a client.
+        unvalidated: as in the last `put_schedule`. Only the events of the jobs show it.
     """
 
     pinned_retry: bool = False
     owner: str | None = None
     declared_by: list[WorkerId] | None = None
+    unvalidated: tuple[str, ...] | msgspec.UnsetType = msgspec.field(
+        default=msgspec.UNSET, name="_unvalidated"
+    )
 
     @property
     def application(self) -> str:

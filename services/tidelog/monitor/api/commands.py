@@ -49,7 +49,9 @@ from tidelog_events.states import CatchUp
 
 _erasure_logger = logging.getLogger("tidelog.monitor.api.erasure")
 
-_OURS: Final = frozenset({"type", "command_id", "reply_to", "actor", "provisional", "complete"})
+_OURS: Final = frozenset(
+    {"type", "command_id", "reply_to", "actor", "provisional", "complete", "unvalidated"}
+)
 """Fields that the monitor sets."""
 _FIELDS: Final = {"{key}": "job_id", "{name}": "schedule_id", "{queue}": "queue"}
 """Maps a path parameter to the command's field that the path identifies."""

@@ -247,7 +247,8 @@ class Intake:
     def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
         headers: Headers = ()
-        if record.headers:  # without its `follows`, a step could be stored behind a hole
+        # Without its `follows`, a step could be stored behind a hole.
+        if record.headers or getattr(command, "unvalidated", ()):
             value, headers = split_command(command)
             record = record._replace(value=value) if headers else record
         room = MAX_RECORD_BYTES - record_size(record.key, record.value, headers)
