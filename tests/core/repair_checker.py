@@ -12,6 +12,7 @@ from tidelog_events.instants import SECOND
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.steps import StepMark
 from tidelog_events.transitions import (
+    Cancelled,
     CursorSaved,
     Enqueued,
     JobTransition,
@@ -110,6 +111,8 @@ class RepairChecker:
         ties.has_records |= isinstance(event, StepRecorded | CursorSaved) or job.record.wait is not None
         if isinstance(event, StepRecorded) and StepMark.RACE in (event.marks or ()):
             ties.has_won_race |= StepMark.RAISED not in event.marks
+        if isinstance(event, Cancelled) and job.replaced_by is not None:
+            self._ties[job.replaced_by.record.job_id].claims += ties.claims
         if isinstance(event, JobTransition) and event.state.is_terminal:
             self._see_end(ties, event, own_end)
         until = inf if job.record.order_position is not None else own_end
@@ -124,6 +127,13 @@ class RepairChecker:
 
     def _find(self, job_ids):
         return [self._ties[job_id] for job_id in job_ids if job_id in self._ties]
+
+    def _with_runs(self, parents):
+        """The parents, and the runs that cover the replaced changes among them."""
+        for parent in parents:
+            yield parent
+            if (run := parent.job.stand_in) is not parent.job:
+                yield self._ties[run.record.job_id]
 
     def _see_end(self, ties, event, own_end):
         if event.state is JobState.SUCCEEDED:
@@ -140,7 +150,7 @@ class RepairChecker:
             ties.batch.claims.append(claims | NO_CLAIM)
             if ties.batch.ends:
                 ties.batch.ends[-1] |= claims
-        for parent in ties.read_parents():
+        for parent in self._with_runs(ties.read_parents()):
             # After a requeue, another partition may purge the parent before it hears of that.
             is_racing = ties.is_requeued and parent.job.record.partition != event.partition
             parent.claims.append(claims | NO_CLAIM if is_racing else claims)
@@ -156,7 +166,8 @@ class RepairChecker:
         if not event.terminal_cause.startswith("parent-failure:"):
             return NO_CLAIM
         ends = []
-        for parent in ties.parents:
+        for named in ties.parents:
+            *_, parent = self._with_runs([named])
             if parent.job.record.partition != event.partition:
                 ends += parent.ends
             elif parent.job.record.state.is_terminal and parent.job.record.state is not JobState.SUCCEEDED:

@@ -78,6 +78,29 @@ def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
     assert [event.job_id for event in do(playing.claim("q", "w", max_jobs=9))] == ["q/first", "q/299"]
 
 
+def test_an_idle_key_saves_up_no_turns():
+    state = StoredPartition().state
+
+    def do(command):
+        return events_without_roster(decide(state, parse_command(command), Instant(0), ()))
+
+    def add(key, count):
+        for _ in range(count):
+            do(playing.enqueue(f"q/{key}-{state.sequence}", concurrency_key=key))
+
+    def next_key():
+        (lease,) = do(playing.claim("q", "w"))
+        do(playing.report("w", playing.success(lease.job_id)))
+        return lease.job_id[2]
+
+    do({"type": "set_key", "queue": "q", "concurrency_key": "premium", "weight": 3})
+    add("a", 1)
+    add("b", 40)
+    assert [next_key() for _ in range(20)].count("a") == 1
+    add("a", 10)
+    assert [next_key() for _ in range(8)].count("a") <= 5
+
+
 def test_a_job_behind_a_long_backlog_is_written_at_once(monkeypatch):
     monkeypatch.setattr("tidelog.core.state.checkpoint._MAX_EVENTS", 6)
     state = StoredPartition().state

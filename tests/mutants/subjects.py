@@ -24,6 +24,17 @@ WITH_POSTGRES = (_SWEEPER_TESTS, _DELIVERY_TESTS)
 
 SUBJECTS = {
     "core": Subject(("services/tidelog/core/**/*.py",)),
+    "debounces": Subject(
+        tuple(
+            f"services/tidelog/core/{name}.py" for name in ("rules/debounces", "rules/unique", "state/bursts")
+        ),
+        (
+            "tests/core/test_cases.py",
+            "tests/core/test_random_debounces.py",
+            "tests/handler/durable/test_half_done.py",
+            "tests/handler/job_types/test_debounce.py",
+        ),
+    ),
     "engine": Subject(("services/tidelog/roles/engine/**/*.py",)),
     "worker": Subject(("services/tidelog/roles/worker/**/*.py",)),
     "client": Subject(("services/tidelog/client/**/*.py",)),

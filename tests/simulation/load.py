@@ -257,8 +257,11 @@ async def debounced_jobs(actor):
     debounce = Debounce(actor.rng.choice("ab"), quiet=actor.rng.uniform(0, 2), at_most=3)
     for _ in range(4):
         script = actor.rng.choice(["work", "gamble", "steps", "pause"])
-        await actor.enqueue(actor.steered(script, debounce=debounce, concurrency_key="a"))
+        change = actor.steered(script, debounce=debounce, concurrency_key="a")
+        await actor.enqueue(change)
         await asyncio.sleep(actor.rng.uniform(0, 2))
+        if actor.rng.random() < 0.5:
+            await actor.enqueue(actor.steered(parents=[change.job_id], queue=actor.rng.choice(actor.queues)))
 
 
 async def continuing_line(actor):

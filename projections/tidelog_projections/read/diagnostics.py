@@ -1,6 +1,7 @@
 """A job and what may keep it from running: parents, queue, jobs ahead of it, worker."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.bounds import MAX_PRIORITY
@@ -16,6 +17,7 @@ from tidelog_projections.read import archive, queries
 from tidelog_projections.read.access import READABLE_NOTES, READABLE_STEPS, Readable
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
+from tidelog_projections.read.bursts import covering_job
 from tidelog_projections.read.calls import CallTree, call_tree
 from tidelog_projections.read.job_traits import Trait, having
 from tidelog_projections.read.keys import KeyLoad, key_loads
@@ -102,6 +104,7 @@ class JobDiagnostics:
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
         replaced: an older job with its unique key that holds it back, if it is scheduled.
+        covering: the job that covers it, or one of its parents, by the id of that replaced change.
         is_superseded: whether it has failed, and is an older change of a debounce.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: the hanging handlers of the queue, if the job is scheduled.
@@ -126,6 +129,7 @@ class JobDiagnostics:
     members: MembersLeft | None = None
     line: OrderLine | None = None
     replaced: JobId | None = None
+    covering: Mapping[JobId, RelatedJob] = field(default_factory=dict)
     is_superseded: bool = False
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
@@ -203,6 +207,18 @@ async def diagnose(connection: Connection, job_id: JobId, *, with_steps: bool = 
         return await _diagnose_existing(connection, job, with_steps=with_steps)
 
 
+async def _covering_jobs(
+    connection: Connection, job: JobRecord, parents: tuple[RelatedJob, ...]
+) -> dict[JobId, RelatedJob]:
+    cancelled = [each.job_id for each in parents if each.state is JobState.CANCELLED]
+    covering = {}
+    for job_id in [job.job_id] if job.is_replaced_change else cancelled:
+        run_id = await covering_job(connection, job_id)
+        if run_id is not None and (run := await queries.job(connection, run_id)) is not None:
+            covering[job_id] = RelatedJob(run_id, run.state)
+    return covering
+
+
 async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_steps: bool) -> JobDiagnostics:
     # The record comes from Postgres, so its strings are storable.
     queue = await connection.fetchrow(QUEUE_QUERY, job.queue)
@@ -230,9 +246,11 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         hanging = tuple(handler for handler in found if handler.queue == job.queue)
     has_key = job.concurrency_key is not None and not job.state.is_terminal
     keys = await key_loads(connection, [job.job_id]) if has_key else {}
+    parents = tuple(await queries.parents(connection, job.job_id))
     return JobDiagnostics(
         job=job,
-        parents=tuple(await queries.parents(connection, job.job_id)),
+        parents=parents,
+        covering=await _covering_jobs(connection, job, parents),
         children=children,
         last_error=await last_error(connection, job.job_id),
         pause=await queries.pause(connection, job.job_id) if job.paused else None,

@@ -521,12 +521,14 @@ def _index_pending(state: PartitionState) -> None:
             state.deferred[key] = dependent
         else:
             state.remote_by_parent.setdefault(dependent.link.parent_id, {})[key] = dependent
+    for parent in filter(None, map(state.jobs.load_cold, state.remote_by_parent)):
+        state.retained.bursts.add_parent(parent)
 
 
 def _find_cascades(state: PartitionState) -> None:
     """Find the jobs that have ended, although dependents still wait for them."""
     remote = (each.link.parent_id for each in state.remote_dependents.values() if each.is_waiting)
-    parents = map(state.jobs.load_cold, chain(state.waiting_by_parent, remote))
-    ended = {parent.job_id: parent for parent in parents if parent is not None and parent.state.is_terminal}
+    parents = filter(None, map(state.jobs.load_cold, chain(state.waiting_by_parent, remote)))
+    ended = {parent.job_id: parent for parent in parents if state.state_as_parent(parent).is_terminal}
     for job_id in sorted(ended, key=lambda job_id: state.jobs.peek(ended[job_id]).version):
         state.cascades[job_id] = []

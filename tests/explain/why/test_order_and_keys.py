@@ -1,10 +1,12 @@
 """What `why` and `doctor` say about order keys, deadlines, rates for each key and timed pauses."""
 
+import asyncio
 from datetime import UTC, datetime
 
+import pytest
 from tests.admin.doctor.local import problems
 
-from tidelog import Debounce
+from tidelog import Debounce, NewJob, WaitTimeout
 from tidelog_events.causes import UNFINISHED_AT_DEADLINE, data_key_erased
 from tidelog_events.states import JobState
 from tidelog_projections.read import queues
@@ -62,6 +64,28 @@ async def test_a_debounced_job_names_the_half_done_job_that_it_waits_for(session
     new = await session.client.enqueue("w", **options)
     reason = (await session.client.why(new)).reasons[0]
     assert (reason.code, reason.details["job_id"]) == ("awaiting_replaced", old)
+
+
+async def test_waiters_and_why_find_the_job_that_covers_a_change(session):
+    client = session.client
+    options = {"queue": "bank", "debounce": Debounce("doc", quiet=600, at_most=600)}
+    call = asyncio.create_task(client.call("w", key="first", timeout=60, **options))
+    await session.until(first := "bank/first", JobState.SCHEDULED)
+    dependent = await client.enqueue("w", queue="mail", parents=[first])
+    await client.enqueue("w", deadline=datetime(2001, 1, 1, tzinfo=UTC), **options)
+    *_, run = await client.enqueue_many(NewJob("w", **options) for _ in range(1_000))
+    assert f"The job {run} (Scheduled) covers this change" in (await client.why(first)).reasons[0].message
+    assert (await client.why(dependent)).reasons[0].details["parents"] == [
+        {"job_id": run, "state": "Scheduled"}
+    ]
+    with pytest.raises(WaitTimeout):
+        await client.wait(first, timeout=0)
+
+    await client.reschedule(run)
+    await session.report(await session.run(run), "Success", output=7)
+    await client.enqueue("w", **options)
+    assert (await call, await client.result(first), (await client.wait(first)).job_id) == (7, 7, run)
+    await session.until(dependent, JobState.SCHEDULED)
 
 
 async def test_an_older_change_of_a_debounce_is_not_to_be_requeued(session):

@@ -12,8 +12,10 @@ from tidelog import (
     GiveUp,
     InvalidCommand,
     JobContext,
+    JobFailed,
     NewJob,
     Retry,
+    Snooze,
     StrictContext,
     Workflow,
     outbox,
@@ -26,13 +28,14 @@ DEBOUNCE = Debounce("{customer}", quiet=15, at_most=100)
 class Meter:
     def __init__(self, seconds=0, **options):
         self.app, self.runs, self.fails = App(), [], False
+        self.error = ConnectionError()
 
         @self.app.job("meter", debounce=DEBOUNCE, **options)
         async def update(customer: str, usage: int) -> None:
             self.runs.append((self.now, customer, usage))
             await asyncio.sleep(seconds)
             if self.fails:
-                raise ConnectionError
+                raise self.error
 
         self.job = update.job
 
@@ -79,13 +82,148 @@ def test_the_changes_during_a_run_cause_one_more_after_it():
     assert meter.runs == [(15, "ann", 0), (315, "ann", 200)]
 
 
-def test_a_change_replaces_a_retry_and_waits_for_quiet_again():
+def test_a_job_keeps_its_backoff_and_the_changes_wait_for_it():
     with Meter(retry=Retry(delays=[1_000])) as meter:
         meter.fails = True
         meter.changes([0, 200, 210])
         meter.fails = False
         meter.h.run_until_idle()
-    assert meter.runs == [(15, "ann", 0), (225, "ann", 210)]
+    assert meter.runs == [(15, "ann", 0), (1_015, "ann", 0), (1_015, "ann", 210)]
+
+
+def test_a_broken_handler_becomes_a_dead_letter_while_changes_go_on():
+    with Meter(retry=Retry(max_attempts=3, delays=[100])) as meter:
+        meter.fails = True
+        meter.changes(range(0, 230, 20))
+        assert [job.payload_value["usage"] for job in meter.h.jobs(state="DeadLettered")] == [0]
+    assert [at for at, _, usage in meter.runs if usage == 0] == [15, 115, 215]
+
+
+def test_a_snooze_outlasts_the_changes():
+    with Meter() as meter:
+        meter.error = Snooze(delay=1_800)
+        meter.fails = True
+        meter.changes(range(0, 3_600, 20))
+    assert [at for at, _, _ in meter.runs] == [15, 1_815]
+
+
+def test_a_paused_job_holds_back_the_changes_until_its_own_id_is_resumed():
+    with Meter() as meter:
+        h = meter.h
+        h.pause_job(paused := h.enqueue(meter.job("ann", 0)))
+        meter.changes([5, 10])
+        h.advance(990)
+        h.resume_job(paused)
+        h.run_until_idle()
+    assert meter.runs == [(1_000, "ann", 0), (1_000, "ann", 10)]
+
+
+def test_a_debounce_without_a_wait_runs_now_and_no_older_arguments_follow():
+    with Meter() as meter:
+        meter.changes([0])
+        meter.h.enqueue(meter.job("ann", 1), debounce=Debounce("ann", quiet=0, at_most=0))
+        meter.h.run_until_idle()
+    assert meter.runs == [(0, "ann", 1)]
+
+
+def test_a_change_keeps_its_place_among_tenants_with_weights():
+    with Meter(seconds=10, concurrency_key="{customer}") as meter:
+        h = meter.h
+        h.limit("default", 1)
+        h.set_key("default", "premium", weight=3)
+        h.enqueue_many(NewJob(meter.job(f"early-{n}", 0), debounce=False) for n in range(15))
+        for at in range(0, 400, 10):
+            meter.changes([at])
+            h.enqueue(meter.job(f"late-{at}", 0), debounce=False)
+    before = [customer for _, customer, _ in meter.runs]
+    assert "ann" in before
+    assert all(int(each[5:]) <= 100 for each in before[: before.index("ann")] if each.startswith("late-"))
+
+
+# Waiting for a change
+
+
+def indexer(**options):
+    """An application whose debounced job returns its revision, and whose dependents return that output."""
+    app = App()
+    if options:
+        app.queue("default", **options)
+
+    @app.job("index", debounce=Debounce("doc", quiet=15, at_most=3_000))
+    def index(revision: int) -> int:
+        if revision < 0:
+            raise GiveUp("a wrong revision")
+        return revision
+
+    @app.job("read", queue="readers")
+    async def read(ctx: JobContext, parent: str) -> object:
+        return await ctx.dependency_output(parent)
+
+    return app, index.job, read.job
+
+
+def test_waiters_and_dependents_get_the_run_after_a_thousand_changes():
+    app, index, read = indexer(retention="2s")
+    with SyncHarness(app) as h:
+        first = h.enqueue(index(0))
+        early = h.enqueue(read(first), parents=[first], delay=10_000)
+        for revision in range(1, 1_001):
+            last = h.enqueue(index(revision))
+            if revision % 100 == 0:
+                h.advance(10)
+        late = h.enqueue(read(first), parents=[first])
+        assert h.result(first) == 1_000
+        assert h.wait(first).job_id == last
+        assert [h.result(each, timeout=20_000) for each in (late, early)] == [1_000, 1_000]
+        h.advance(5)
+        assert h.jobs(queue="default") == []
+
+
+def test_a_call_gets_the_output_of_a_later_change():
+    app, index, _ = indexer()
+
+    @app.job("edit")
+    def edit(ctx: JobContext) -> None:
+        ctx.follow_up(index(2))
+
+    with SyncHarness(app) as h:
+        h.enqueue(edit.job(), delay=5)
+        assert h.call(index(1)) == 2
+
+
+def test_a_waiter_gets_the_failure_of_the_run_and_not_a_later_run():
+    app, index, read = indexer()
+    with SyncHarness(app) as h:
+        first, failed = h.enqueue(index(1)), h.enqueue(index(-1))
+        dependent = h.enqueue(read(first), parents=[first])
+        h.run_until_idle()
+        assert h.call(index(3)) == 3
+        with pytest.raises(JobFailed, match=f"{failed} is DeadLettered"):
+            h.result(first)
+        assert h.job(dependent).terminal_cause == "parent-failure:DeadLettered"
+
+
+def test_a_job_without_a_debounce_covers_no_change():
+    app, index, read = indexer()
+    with SyncHarness(app) as h:
+        first = h.enqueue(index(1))
+        h.enqueue(index(2))
+        dependent = h.enqueue(read(first), parents=[first])
+        h.enqueue(index(3), debounce=False, unique_key="index:doc", on_conflict="replace")
+        assert (h.wait(first).job_id, h.wait(dependent).state) == (first, "Cancelled")
+
+
+def test_no_change_replaces_the_child_of_a_call():
+    app, index, _ = indexer()
+
+    @app.job("caller")
+    async def caller(ctx: StrictContext) -> int:
+        return await ctx.call("index", index(1), debounce=Debounce("doc", quiet=15, at_most=15))
+
+    with SyncHarness(app) as h:
+        job_id = h.enqueue(caller.job())
+        h.advance(5)
+        assert (h.call(index(2)), h.result(job_id)) == (2, 1)
 
 
 def test_the_customers_of_a_tenant_share_its_limit_and_keep_their_places():

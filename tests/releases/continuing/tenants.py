@@ -141,6 +141,11 @@ def _check_declarations(site):
     wait_until(lambda: _limits(site, "hooks", *names) == [20, 2, 500, []])
 
 
+async def _cancelled(client, job_id):
+    job = await client.get(job_id)
+    return job if job.state == "Cancelled" else None
+
+
 async def _check_keys_and_debounces(client):
     for queue, key in (("pings", "expired"), ("exports", "purged")):
         with pytest.raises(Duplicate):
@@ -148,7 +153,8 @@ async def _check_keys_and_debounces(client):
 
     await client.enqueue(update_meter.job("ann", 4), key="ann-4")
     for older, newer in (("ann-3", "ann-4"), ("bob-1", "bob-2")):
-        replaced = await client.wait(f"meters/{older}", SECONDS)
+        await until(partial(client.get, f"meters/{newer}"), pause=0.05)
+        replaced = await until(partial(_cancelled, client, f"meters/{older}"), pause=0.05)
         assert replaced.terminal_cause == f"replaced-by:meters/{newer}"
         assert (await client.get(f"meters/{newer}")).debounce_until == replaced.debounce_until is not None
     for job_id in ("meters/gus-1", "hooks/sql"):

@@ -11,7 +11,8 @@ from tidelog_events.spellings import in_seconds
 class Debounce:
     """Runs a job once for a burst of changes, with the arguments of the newest one.
 
-    Two runs for one key never overlap, and the changes during a run cause one more.
+    Two runs for one key never overlap, and the changes during a run or its retries cause one more. Whoever
+    waits for a change, or depends on it, gets the run that covers it.
 
     Example:
         ```python

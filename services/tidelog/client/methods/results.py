@@ -35,6 +35,7 @@ from tidelog.client.watching import EndWatch
 from tidelog.log.port import LogError
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import JobResult, guarded, raise_error
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.jsontext import NULL, JsonBytes, loads
@@ -57,6 +58,8 @@ _QUICK_POLLS: Final = 0.1
 """The seconds for which `wait` asks only Postgres. It polls so often then that a watch gains nothing."""
 _SUSPICION: Final = 1.0
 """After so many seconds, a waiting handler checks whether the tables are behind, or its parent was purged."""
+_CHANGE_PAUSE: Final = 0.1
+"""The seconds for which a waiter pauses after a replacement, so that a burst does not make it spin."""
 _LONG_WAIT: Final = 3.0
 """The seconds after which `result` counts as a wait."""
 _MAX_WATCHING_WAITS: Final = 100
@@ -194,6 +197,7 @@ class ResultMethods(EnqueueMethods):
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until Postgres shows that a job has ended, successfully or not: check its `state`.
 
+        For a change that a debounce has replaced, it returns the job that covers the change.
         If you need only the output, use `call` or `result`. In a handler, use `ctx.call`.
 
         Example:
@@ -240,7 +244,27 @@ class ResultMethods(EnqueueMethods):
     async def _ended_row(
         self, job_id: JobId, timeout: float, left: float, dependent: JobId | None = None
     ) -> JobRecord:
-        """Poll Postgres for the seconds that are `left` of the `timeout`."""
+        """The end of a job, or of the run that covers it. It waits for what is `left` of the `timeout`."""
+        reads = self.reads.for_call(timeout)
+        deadline = reads.seconds() + left
+        ended = await self._poll_row(job_id, timeout, left, dependent)
+        while ended.is_replaced_change:
+            if reads.lags:
+                await asyncio.sleep(min(_CHANGE_PAUSE, max(deadline - reads.seconds(), 0)))
+            model = await reads.showing(Writes.NONE, ended.job_id, timeout)
+            run_id = await model.covering_job(ended.job_id)
+            if run_id is None:
+                break
+            left = max(deadline - reads.seconds(), 0)
+            ended = await self._poll_row(run_id, timeout, left)
+            if ended.is_replaced_change and left == 0:
+                raise WaitTimeout(job_id, timeout, None)
+        return ended
+
+    async def _poll_row(
+        self, job_id: JobId, timeout: float, left: float, dependent: JobId | None = None
+    ) -> JobRecord:
+        """Poll Postgres for the end of one job."""
         reads = self.reads.for_call(timeout)
         model, deadline = await reads.showing(Writes.NONE, job_id, timeout), reads.seconds() + left
 
@@ -316,11 +340,18 @@ class ResultMethods(EnqueueMethods):
             unseal(ended.sealed, watch.secret, job_id, ended.state) if ended.sealed and watch.secret else None
         )
         if text and wire_name:
-            return _unsealed(job_id, wire_name, ended.state, text)
+            result = _unsealed(job_id, wire_name, ended.state, text)
+            if not _was_replaced(result):
+                return result
+            try:  # only the tables say whether a run covers it
+                return derive(JobResult, await poll(watch.seconds_left))
+            except NoProjection:
+                return result
         row = await (await reads.showing(Writes.OWN_DECIDED, job_id, watch.seconds_left)).job(job_id)
         if row is None:
             raise JobPurged(job_id)
-        return derive(JobResult, row if row.state.is_terminal else await poll(watch.seconds_left))
+        is_final = row.state.is_terminal and not row.is_replaced_change
+        return derive(JobResult, row if is_final else await poll(watch.seconds_left))
 
 
 def _naming(job_id: JobId, error: TidelogError) -> TidelogError:
@@ -333,6 +364,11 @@ def _naming(job_id: JobId, error: TidelogError) -> TidelogError:
             f"{str(error).rstrip('.')}. Before you repeat the call, try client.result({job_id!r}).",
         )
     return error
+
+
+def _was_replaced(result: JobResult) -> bool:
+    is_cancelled = result.state is JobState.CANCELLED
+    return is_cancelled and CancelCause.parse(result.terminal_cause).kind is CancelKind.REPLACED
 
 
 def _unsealed(job_id: JobId, wire_name: str, state: JobState, text: bytes) -> JobResult:

@@ -151,7 +151,7 @@ def _child_in(state: PartitionState, value: JsonBytes) -> Enqueue | str | None:
         and enqueue.debounce is not None
         and (parse_entry(value) or enqueue).debounce is None
     ):
-        return 'its job type declares a debounce, so any later change would cancel it. Name that in "without"'
+        return 'its job type declares a debounce, but a call needs a run of its own. Name that in "without"'
     return enqueue
 
 

@@ -300,7 +300,8 @@ def purge(decision: Decision, command: Purge) -> None:
         decision.state.retained.release_ids(decision.now)
     if undos.are_unfinished and job.caller is not None:
         decision.tell_caller(job, job.caller)  # it has waited for a repair
-    if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
+    retained = decision.state.retained
+    if not (retained.is_needed(job) or retained.keeping_batch(job) or retained.bursts.keeps(job)):
         decision.purge(job)
     decision.reply(command, Result.PURGED)
 

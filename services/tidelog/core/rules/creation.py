@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 from tidelog.core.decision import Decision
 from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.batches import may_join
+from tidelog.core.rules.debounces import cover, debounced
 from tidelog.core.rules.dependencies import has_line, resolve_dependents
-from tidelog.core.rules.unique import debounced, replace_waiting
+from tidelog.core.rules.unique import replace_waiting
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import GATES, PARENTS, ParentStates
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
@@ -59,9 +60,9 @@ def create_job(
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
-    debounce_until = None
+    debounce_until = replaced_change = None
     if command.debounce is not None:
-        command, debounce_until = debounced(decision, command, command.debounce)
+        command, debounce_until, replaced_change = debounced(decision, command, command.debounce)
     due_time = decision.now if command.due_time is None else command.due_time
     deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
     if debounce_until is not None:  # after the deadline, which must not count from a time in the past
@@ -74,7 +75,7 @@ def create_job(
         cause = DEADLINE_PASSED
     takes_key = command.unique_key is not None and cause is None
     if takes_key:
-        if (conflict := _take_unique_key(decision, command, job_id, reporter)) is not None:
+        if (conflict := _take_unique_key(decision, command, job_id, (reporter, replaced_change))) is not None:
             return conflict
         parents = _refreshed(decision, parents)  # the replacement may have cancelled a parent
         cause = _failure(command, parents)
@@ -95,6 +96,8 @@ def create_job(
         event.parents_remaining = _count_awaited_parents(command, parents)
     decision.emit(event)
     warn_if_exposed(decision, event)
+    if replaced_change is not None and takes_key:
+        cover(decision, replaced_change, decision.state.jobs.whole(job_id))
 
     if event.state is SCHEDULED:
         decision.wake_claims(event.queue)
@@ -141,12 +144,12 @@ def _event_of(
 
 
 def _take_unique_key(
-    decision: Decision, command: Enqueue, job_id: JobId, reporter: Job | None
+    decision: Decision, command: Enqueue, job_id: JobId, besides: tuple[Job | None, ...]
 ) -> EnqueueRefusal | None:
-    """Replace the waiting jobs that hold the key of a new job, or return the conflict with a holder."""
+    """Replace the waiting jobs that hold the key of a new job, `besides` some, or return the conflict."""
     assert command.unique_key is not None  # noqa: S101  the caller has checked it
     holders = decision.state.queue(command.target_queue).holders(command.unique_key)
-    holders = [holder for holder in holders if holder is not reporter]
+    holders = [holder for holder in holders if all(holder is not job for job in besides)]
     if holders and command.on_conflict is OnConflict.REJECT:
         message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
         return EnqueueRefusal(Result.CONFLICT, message, holders[0].job_id)
@@ -157,8 +160,8 @@ def _take_unique_key(
 
 def _refreshed(decision: Decision, parents: ParentStates) -> ParentStates:
     """The same parents, with the current states of those that this partition has in memory."""
-    jobs = decision.state.jobs
-    return {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
+    jobs, state_of = decision.state.jobs, decision.state.state_as_parent
+    return {id_: state_of(jobs[id_]) if id_ in jobs else state for id_, state in parents.items()}
 
 
 def _must_wait(decision: Decision, command: Enqueue, parents: ParentStates) -> bool:

@@ -69,7 +69,7 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
         decision.wake_claims(ended.queue)
     state = decision.state
     is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent
-    if not is_parent and ended.member_of is None:
+    if not is_parent and ended.member_of is None and ended.first_change is None:
         return
     cascade = _Cascade(decision, decision.max_bytes)
     cascade.add(ended)
@@ -112,28 +112,43 @@ class _Cascade:
                 batch = _count_member(self._decision, parent)
                 if batch is not None and batch.state.is_terminal:
                     self.add(batch)
-            left: list[JobId | RemoteDependent] = []
-            if not self.resolve(parent, left):
-                self._decision.state.cascades[parent.job_id] = left
+            if parent.first_change is not None:
+                self._resolve_changes(parent)
+            self._resolve_or_postpone(parent)
+
+    def _resolve_changes(self, run: Job) -> None:
+        """Resolve the dependents of the replaced changes that a job covers."""
+        state = self._decision.state
+        for change in map(state.jobs.load_cold, state.retained.bursts.parents_covered_by(run)):
+            if change is not None:
+                self._resolve_or_postpone(change)
+
+    def _resolve_or_postpone(self, parent: AnyJob) -> None:
+        left: list[JobId | RemoteDependent] = []
+        if not self.resolve(parent, left):
+            self._decision.state.cascades[parent.job_id] = left
 
     def resolve(self, parent: AnyJob, left: list[JobId | RemoteDependent]) -> bool:
         """Resolve dependents of a job, and remove them from `left`. Returns whether that were all."""
         decision, state = self._decision, self._decision.state
+        ended = state.retained.bursts.stand_in(parent)
+        if not ended.state.is_terminal:  # the run of this change was requeued during its cascade
+            return True
         waiting = state.waiting_by_parent.get(parent.job_id, {})
         if not left:
             # A revived job is at the end of `waiting`, wherever it was before.
             left += sorted(waiting, key=lambda job_id: state.jobs[job_id].enqueue_sequence, reverse=True)
             remote = state.remote_by_parent.get(parent.job_id, {}).values()
             left += reversed(in_link_order(each for each in remote if each.is_waiting))
-        failure = state.retained.failure_of(parent) if left else None
+        failure = state.retained.failure_of(ended) if left else None
         while left and decision.size < self._until:
             dependent = left.pop()
             if isinstance(dependent, RemoteDependent):
-                _notify_remote_dependent(decision, dependent, parent.state, failure)
+                _notify_remote_dependent(decision, dependent, ended.state, failure)
             elif dependent in waiting:  # it may have ended meanwhile
                 del waiting[dependent]
                 child = decision.take(dependent)
-                _resolve(decision, child, parent.job_id, parent.state, failure)
+                _resolve(decision, child, parent.job_id, ended.state, failure)
                 if child.state.is_terminal:
                     self.add(child)
         if not waiting:
@@ -286,16 +301,20 @@ def reply_to_link(decision: Decision, dependent: RemoteDependent, parent: Job | 
     decision.state.remote_dependents.changed[link.key] = None
     if parent is None:
         _forget(decision, link)
-    else:
-        dependent.parent_sequence = parent.enqueue_sequence
-        dependent.is_waiting = not parent.state.is_terminal
+        decision.messages.append(derive(ParentLinked, link, state=None, parent_sequence=None))
+        return
+    retained = decision.state.retained
+    retained.bursts.add_parent(parent)
+    stand_in = retained.bursts.stand_in(parent)
+    dependent.parent_sequence = parent.enqueue_sequence
+    dependent.is_waiting = not stand_in.state.is_terminal
     decision.messages.append(
         derive(
             ParentLinked,
             link,
-            state=None if parent is None else parent.state,
-            parent_sequence=None if parent is None else parent.enqueue_sequence,
-            failure=None if parent is None else decision.state.retained.failure_of(parent),
+            state=stand_in.state,
+            parent_sequence=parent.enqueue_sequence,
+            failure=retained.failure_of(stand_in),
         )
     )
 

@@ -230,11 +230,16 @@ class PartitionState:
         self.next_pending_number += 1
         return -self.next_pending_number
 
+    def state_as_parent(self, parent: AnyJob) -> JobState:
+        """The state that counts for a job's dependents. For a replaced change, it is that of its run."""
+        return self.retained.bursts.stand_in(parent).state
+
     def keep_parent(self, link: LinkParent, parent: AnyJob) -> None:
         """Keep a parent until a message says that its dependent, which does not wait for it, has ended."""
         dependent = RemoteDependent(link=link, parent_sequence=parent.enqueue_sequence)
         self.remote_dependents[link.key] = dependent
         self.remote_by_parent.setdefault(parent.job_id, {})[link.key] = dependent
+        self.retained.bursts.add_parent(parent)
         self.remote_dependents.changed[link.key] = None
 
     def is_taken(self, job_id: JobId) -> bool:

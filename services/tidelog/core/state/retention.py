@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from tidelog.core.keeper import Keeper
 from tidelog.core.state.archive import EndScan, JobTable
+from tidelog.core.state.bursts import Bursts
 from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
 from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
@@ -87,6 +88,7 @@ class RetainedJobs:
 
     Attributes:
         references: how many jobs and pending enqueues of this partition still need a job as their parent.
+        bursts: the replaced changes of debounces, and the jobs that cover them.
     """
 
     __slots__ = (
@@ -94,11 +96,12 @@ class RetainedJobs:
         "_joined_parents",
         "_kept_members",
         "_kept_timers",
-        "_released_members",
+        "_released",
         "_remote_parents",
         "_retention",
         "_settings",
         "_timers",
+        "bursts",
         "references",
     )
 
@@ -114,6 +117,7 @@ class RetainedJobs:
         self._retention = retention
         self._remote_parents = remote_parents
         self.references: dict[JobId, int] = {}
+        self.bursts = Bursts(jobs)
         self._timers: list[HeapEntry] = []
         """A heap of the ended jobs in memory, by the end of their retention time."""
         self._kept_timers: list[tuple[Instant, JobId]] = []
@@ -122,9 +126,9 @@ class RetainedJobs:
         """For each job that has not ended, the parents of its joins to which it has added a reference."""
         self._kept_members: dict[JobId, dict[JobId, None]] = {}
         """The members whose retention time is over, by the batch that still keeps them."""
-        self._released_members: deque[JobId] = deque()
-        """The kept members of batches that have ended or were purged. There may be a million, so they are
-        purged in parts."""
+        self._released: deque[JobId] = deque()
+        """The jobs that a batch or a burst has kept until its end or its purge. There may be a million, so
+        they are purged in parts."""
         self.begin_scans()
 
     # Retention times
@@ -216,7 +220,10 @@ class RetainedJobs:
 
     def add_reference(self, job_id: JobId) -> None:
         """Keep a job after its retention time, because another one needs it as a parent."""
-        self.references[job_id] = self.references.get(job_id, 0) + 1
+        references = self.references.get(job_id, 0)
+        self.references[job_id] = references + 1
+        if not references and (job := self._jobs.get(job_id)) is not None:
+            self.bursts.add_parent(job)
 
     def remove_reference(self, job: AnyJob, now: Instant) -> None:
         """Undo one `add_reference`. After the last one, the job is purged when its retention time is over."""
@@ -236,7 +243,7 @@ class RetainedJobs:
             or job.order_position is not None
         )
 
-    # Batches
+    # Batches and bursts
 
     def keeping_batch(self, job: Job) -> Job | None:
         """The batch that keeps a member past its retention time, or None.
@@ -252,7 +259,11 @@ class RetainedJobs:
 
     def release_members(self, batch: Job) -> None:
         """Let the next timers look at the members that a batch has kept past their retention time."""
-        self._released_members.extend(self._kept_members.pop(batch.job_id, ()))
+        self._released.extend(self._kept_members.pop(batch.job_id, ()))
+
+    def release_changes(self, run: Job) -> None:
+        """Let the next timers look at the changes that a run has kept past their retention time."""
+        self._released.extend(self.bursts.release(run))
 
     # Repairs
 
@@ -323,6 +334,8 @@ class RetainedJobs:
         """
         if self._jobs.archive is not None:
             self._jobs.evictable.add(job.job_id)
+        if job.first_change is not None and not self.is_needed(job):
+            self._released.extend(self.bursts.remove_parent(job))
         end = self.retained_until(job)
         if end is not None and end <= now and self._kept_until(job, now) is None and not self.is_needed(job):
             self.add_timer(job, now)
@@ -356,6 +369,8 @@ class RetainedJobs:
                 continue
             elif (batch := self.keeping_batch(job)) is not None:
                 self._kept_members.setdefault(batch.job_id, {})[job_id] = None
+            elif self.bursts.keeps(job):
+                self.bursts.hold(job)
             else:
                 due.append(job)
         if due:
@@ -368,8 +383,8 @@ class RetainedJobs:
 
     def _fired(self, now: Instant) -> Iterator[JobId]:
         """Remove the timers that are due, one by one, and yield their jobs."""
-        while self._released_members:
-            yield self._released_members.popleft()
+        while self._released:
+            yield self._released.popleft()
         while self._timers and self._timers[0][0] <= now:
             yield heappop(self._timers)[2]
         while self._kept_timers and self._kept_timers[0][0] <= now:
@@ -391,7 +406,7 @@ class RetainedJobs:
 
     def timer_instants(self, now: Instant) -> Iterator[Instant]:
         """The earliest instants at which `take_due` may find a job."""
-        if self._released_members:
+        if self._released:
             yield now
         if self._timers:
             yield self._timers[0][0]

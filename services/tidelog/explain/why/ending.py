@@ -97,6 +97,8 @@ def _details(job: JobRecord) -> dict[str, Json]:
 
 
 def _advice(diagnostics: JobDiagnostics, job: JobRecord, now: Instant) -> str:
+    if (run := diagnostics.covering.get(job.job_id)) is not None:
+        return f" The job {run.job_id} ({run.state}) covers this change. Next: {suggest('why', run.job_id)}."
     repairs = repairs_of(diagnostics, job)
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         purge = (
@@ -162,7 +164,9 @@ def _first_advice(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs)
         )
     if job.is_revivable:
         others = "parents" if job.batch is None else "failed members"
-        return f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+        runs = (f" {run.job_id} stands for its parent {id_}." for id_, run in diagnostics.covering.items())
+        revive = suggest("revive", job.job_id)
+        return f"{''.join(runs)} To run it after all, requeue its {others} and then run {revive}."
     return ""
 
 

@@ -27,9 +27,8 @@ def closed_gates(diagnostics: JobDiagnostics, job: JobRecord) -> Iterator[Reason
 
 
 def _awaiting_parents(diagnostics: JobDiagnostics, job: JobRecord) -> Reason:
-    waiting = [
-        parent for parent in diagnostics.parents if parent.state is None or not parent.state.is_terminal
-    ]
+    parents = (diagnostics.covering.get(parent.job_id, parent) for parent in diagnostics.parents)
+    waiting = [parent for parent in parents if parent.state is None or not parent.state.is_terminal]
     details: dict[str, Json] = {
         "parents_remaining": job.parents_remaining,
         "parents": [

@@ -70,6 +70,10 @@ async def _wait_for_end(request: Request, job_id: JobId, seconds: int) -> None:
         await client.wait(job_id, seconds)
 
 
+async def _covering(request: Request, job_id: JobId) -> JobId | None:
+    return await (await connections_of(request).tables(Writes.NONE)).covering_job(job_id)
+
+
 @V1.get("/jobs/{queue}/{key}", operation_id="job", responses=returns(JobRecord))
 async def job(
     queue: Queue,
@@ -84,7 +88,7 @@ async def job(
 
     Its record, with `parents`, `children`, `last_error` and `purged_at`. The ETag is its `version`. Without
     the scope `sensitive`, payload and output are null, and `hidden` has their sizes in bytes. Errors
-    then have only their first line.
+    then have only their first line. With `wait`, a debounce's replaced change gives the job that covers it.
     """
     job_id = check_job_id(f"{queue}/{key}")
 
@@ -92,8 +96,9 @@ async def job(
         return job_view(await tables.diagnose(job_id, with_steps=False))
 
     view = await _found(request, job_id, read_view)
-    if wait and not JobState(str(view["state"])).is_terminal:
+    if wait and (not JobState(str(view["state"])).is_terminal or await _covering(request, job_id)):
         await long_poll(request, _wait_for_end(request, job_id, wait))
+        job_id = await _covering(request, job_id) or job_id
         view = await _found(request, job_id, read_view)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
