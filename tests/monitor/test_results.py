@@ -42,3 +42,16 @@ def test_the_result_of_a_job_that_has_ended_needs_no_room_among_the_streams(site
         while streams.enter_context(api.stream("GET", "/api/v1/events")).is_success:
             pass
         assert api.get(f"/api/v1/jobs/{job_id}?wait=50").json()["output"] == "hello bo"
+
+
+def test_a_request_for_a_replaced_change_waits_for_the_job_that_covers_it(site: Site) -> None:
+    debounce = {"key": "greeting", "quiet_seconds": 3_600, "at_most_seconds": 3_600}
+    first, last = (f"/api/v1/jobs/greetings/change-{name}" for name in ("ann", "cy"))
+    with site.api("await-change", "all") as api:
+        for name in ("ann", "bo", "cy"):
+            job = {"job_id": f"greetings/change-{name}", "wire_name": "greet", "payload": {"name": name}}
+            assert api.post("/api/v1/jobs", json=job | {"debounce": debounce}).is_success
+        assert api.get(f"{first}?wait=1").json()["job_id"] == "greetings/change-cy"
+        assert api.post(f"{last}/reschedule", json={"due_time": "2000-01-01T00:00:00Z"}).is_success
+        assert api.get(f"{first}?wait=50").json()["output"] == "hello cy"
+        assert api.get(first).json()["state"] == "Cancelled"

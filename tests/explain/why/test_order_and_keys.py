@@ -74,7 +74,7 @@ async def test_waiters_and_why_find_the_job_that_covers_a_change(session):
     dependent = await client.enqueue("w", queue="mail", parents=[first])
     await client.enqueue("w", deadline=datetime(2001, 1, 1, tzinfo=UTC), **options)
     *_, run = await client.enqueue_many(NewJob("w", **options) for _ in range(1_000))
-    assert f"The job {run} (Scheduled) covers this change" in (await client.why(first)).reasons[0].message
+    assert f"The job {run} (Scheduled) covers this change" in (await client.why(first)).reasons[0].sentence
     assert (await client.why(dependent)).reasons[0].details["parents"] == [
         {"job_id": run, "state": "Scheduled"}
     ]

@@ -153,7 +153,6 @@ async def _check_keys_and_debounces(client):
 
     await client.enqueue(update_meter.job("ann", 4), key="ann-4")
     for older, newer in (("ann-3", "ann-4"), ("bob-1", "bob-2")):
-        await until(partial(client.get, f"meters/{newer}"), pause=0.05)
         replaced = await until(partial(_cancelled, client, f"meters/{older}"), pause=0.05)
         assert replaced.terminal_cause == f"replaced-by:meters/{newer}"
         assert (await client.get(f"meters/{newer}")).debounce_until == replaced.debounce_until is not None
