@@ -33,6 +33,17 @@ def test_the_page_of_a_type_shows_the_fields_of_its_models(tab: Page) -> None:
     expect(tab.locator("h2:has-text('Suffix') + ul")).to_have_text("words array of string")
 
 
+def test_going_back_to_a_refused_form_shows_the_form(tab: Page) -> None:
+    tab.goto(GREET)
+    tab.get_by_label("Arguments, as JSON").fill("{")
+    tab.get_by_role("button", name="Enqueue").click()
+    expect(tab.get_by_role("alert")).to_contain_text("not JSON")
+    tab.wait_for_load_state()
+    tab.goto("/job-types")
+    tab.go_back()
+    expect(tab.get_by_label("Arguments, as JSON")).to_be_visible()
+
+
 def test_the_form_keeps_what_was_typed_and_enqueues_once(site: Site, tab: Page) -> None:
     tab.goto("/job-types")
     tab.get_by_role("link", name="greet", exact=True).click()

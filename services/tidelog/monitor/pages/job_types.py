@@ -77,7 +77,7 @@ async def enqueue(page: Page) -> Response:
         if isinstance(error, Duplicate) and error.job_id == job_id:
             return _to_job(page, job_id, "This form had already enqueued this job, so it enqueued no other.")
         problem = problem_of(error)
-        variables = _with_form(page, declared, key=key, typed=typed, refusal=problem.detail)
+        variables = _with_form(page, declared, key=key, typed=typed, refusal=problem)
         return page.response("job_type.html", variables, problem.status)
     created = cast("EnqueueReply", reply).job_id  # a declared key replaces that of the form
     return _to_job(page, str(created), "Enqueued.", (reply.partition, reply.sequence))
@@ -93,7 +93,7 @@ async def _declared(page: Page) -> DeclaredJobType:
 
 
 def _with_form(
-    page: Page, declared: DeclaredJobType, *, key: str, typed: str, refusal: str | None = None
+    page: Page, declared: DeclaredJobType, *, key: str, typed: str, refusal: Problem | None = None
 ) -> Variables:
     queue, grants = declared.declaration.queue, page.visit.access.grants
     return {

@@ -218,6 +218,10 @@ document.addEventListener("submit", event => {
 // The history of a browser must not bring back a question that was answered.
 addEventListener("pagehide", () => document.querySelector("dialog")?.remove());
 
+// The browser stores no response, so going back to that of a refused form would need the POST again.
+// As a plain address, it shows the form. If the outcome is unknown, a reload must repeat the POST with its key.
+if (document.querySelector("form[data-refused]")) history.replaceState(null, "", location.href);
+
 function create(tag, properties, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
   element.append(...children);
