@@ -7,8 +7,9 @@ from msgspec.structs import fields
 
 from tidelog.core.changelog import _Position
 from tidelog.core.entries import AS_BUCKETS
-from tidelog.core.entry_versions import DROPPABLE, FEATURES, Feature, structs_in
+from tidelog.core.entry_versions import DROPPABLE, FEATURES, Feature, encode_entry, structs_in
 from tidelog.core.job_types import as_declared
+from tidelog.core.state.entities import PendingEnqueue
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.commands import Enqueue
 from tidelog_events.parsing import parse_command
@@ -59,6 +60,18 @@ def test_a_pending_enqueue_has_no_field_that_only_says_how_to_complete_it():
     plain = {"type": "enqueue", "wire_name": "work", "job_id": "default/a"}
     given = plain | {"without": ["key"], "provisional": ["key"], "complete": False}
     assert to_wire(as_declared(PartitionState(0, partitions=1), parse_command(given), given)) == plain
+
+
+def test_only_a_pending_enqueue_with_unvalidated_options_stops_the_last_release():
+    def entry(command, *held):
+        return encode_entry(
+            PendingEnqueue(job_id="q/a", number=1, command=command, parents={}, held_commands=[*held])
+        )
+
+    plain, marked = Enqueue(wire_name="work"), Enqueue(wire_name="work", unvalidated=("key",))
+    assert entry(plain, plain).startswith(b'{"version":1,')
+    assert entry(marked).startswith(b'{"version":13,')
+    assert entry(plain, marked).startswith(b'{"version":13,')
 
 
 def test_no_released_field_is_gone():

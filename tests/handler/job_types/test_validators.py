@@ -1,5 +1,7 @@
 """A sender without the job type cannot run its validators, so the worker checks the keys against them."""
 
+# ruff: noqa: ARG001  the declarations need their arguments
+
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv6Address
@@ -9,7 +11,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from tidelog import App, Debounce, InvalidCommand, JobState
+from tidelog import App, Debounce, InvalidCommand, JobState, StrictContext
 from tidelog.testing import Harness
 
 Lowered = Annotated[str, AfterValidator(str.lower)]
@@ -149,3 +151,21 @@ async def test_a_job_from_python_keeps_its_key_when_a_validator_is_deployed():
         await h.run_until_idle()
         job = await h.client.get(job_id)
     assert (job.state, job.concurrency_key) == (JobState.SUCCEEDED, "ACME")
+
+
+async def test_a_job_that_has_begun_continues_when_its_validator_changes():
+    app, producer, deployed = App(name="workers"), App(name="producer"), [str]
+
+    @app.job("work", concurrency_key="{value}")
+    async def work(
+        ctx: StrictContext, value: Annotated[str, AfterValidator(lambda text: deployed[-1](text))]
+    ):
+        await ctx.step("reserve", lambda: 1)
+        await ctx.sleep("pause", 3_600)
+
+    async with Harness(app, producer) as h, producer.client() as client:
+        job_id = await client.enqueue("work", {"value": "ACME"})
+        await h.run_due()
+        deployed.append(str.lower)
+        await h.advance(3_600)
+        assert (await client.get(job_id)).state is JobState.SUCCEEDED
