@@ -21,6 +21,7 @@ from tidelog_events.jsontext import NULL, Json, JsonBytes, loads
 from tidelog_events.options import (
     DECLARED_OPTIONS,
     NOT_IN_SCHEDULES,
+    REMOVABLE_OPTIONS,
     TEMPLATE_OPTIONS,
     OptionTrait,
     options_with,
@@ -38,7 +39,7 @@ Declarations: TypeAlias = Mapping[str, JobTypeDeclaration]
 _CONSTANTS: Final = options_with(OptionTrait.CONSTANT)
 _DEFAULTS: Final = {name: getattr(Enqueue(wire_name=""), name) for name in _CONSTANTS}
 _ALL_TEMPLATES: Final = frozenset(TEMPLATE_OPTIONS)
-_KEY_FIELDS: Final = tuple(name for name in Enqueue.__struct_fields__ if name in _ALL_TEMPLATES - {"tags"})
+_KEY_FIELDS: Final = tuple(name for name in Enqueue.__struct_fields__ if name in REMOVABLE_OPTIONS)
 _NO_ARGUMENTS: Final = (NULL, b"{}")
 _MAX_SHOWN_CHARS: Final = 100
 _WITHOUT: Final = 'To do without an option that the job type declares, name it in "without"'

@@ -16,10 +16,10 @@ from tidelog_events.identity import NOT_IN_KEY
 from tidelog_events.instants import to_seconds
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.key_texts import KeyBounds, KeyTemplate, parse_template
-from tidelog_events.options import TEMPLATE_OPTIONS, OptionTrait, options_with
+from tidelog_events.options import REMOVABLE_OPTIONS, OptionTrait, options_with
 from tidelog_events.template_values import TemplateValue, UnfitArgument, ValueReader, undescribed_value
 
-KEY_OPTIONS: Final = tuple(name for name in TEMPLATE_OPTIONS if name not in ("debounce", "tags"))
+KEY_OPTIONS: Final = tuple(name for name in REMOVABLE_OPTIONS if name != "debounce")
 """The options whose declaration is just a template."""
 
 TextOf: TypeAlias = Callable[[str], str | None]

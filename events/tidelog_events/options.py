@@ -1,6 +1,7 @@
 """The options of a job, and where each one applies. Every list of options is derived from this table.
 
 `client/building/job_options.py` has their types in Python, and `NewJob` explains them.
+`tests/events/test_options.py` compares the table with each place that has to spell an option out.
 """
 
 from enum import Flag, auto
@@ -71,6 +72,8 @@ DECLARED_OPTIONS: Final = options_with(OptionTrait.CONSTANT | OptionTrait.TEMPLA
 """What a job may get from the declaration of its type, besides its queue."""
 TEMPLATE_OPTIONS: Final = options_with(OptionTrait.TEMPLATE)
 """The declared options that depend on the arguments of a job."""
+REMOVABLE_OPTIONS: Final = tuple(name for name in TEMPLATE_OPTIONS if name != "tags")
+"""The declared options that an enqueue in Python removes with False."""
 NOT_IN_SCHEDULES: Final = options_with(
     OptionTrait.CONSTANT | OptionTrait.TEMPLATE, without=OptionTrait.IN_SCHEDULES
 )

@@ -1,6 +1,5 @@
 """Loops over all job fields, commands and events, so that a place that a new one misses is a failing test."""
 
-import inspect
 import json
 import re
 from typing import get_args, get_type_hints
@@ -15,13 +14,10 @@ from tidelog import Client, NewJob
 from tidelog.client.building.job_options import CallOptions, JobOptions
 from tidelog.client.errors import WITHOUT_EFFECT
 from tidelog.core.state.entities import HeldCommand
-from tidelog.handler.declared_options import TypeOptions
 from tidelog.log.postgres.session import read_schema
 from tidelog.monitor.operations import OPERATIONS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
-from tidelog_events.declarations import JobTypeDeclaration
-from tidelog_events.options import DECLARED_OPTIONS, OPTIONS
 from tidelog_events.parsing import COMMANDS_BY_TYPE
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import LATER_FIELDS, BatchCounts, JobSpec
@@ -80,15 +76,6 @@ def test_each_job_field_is_an_option_of_the_client(field):
     if field not in ("tags", "retry", "deadline"):  # these have Python types of their own
         value = JOB_FIELDS[field]
         assert to_wire(NewJob("work", **{field: value}).command())[field] == value
-
-
-def test_the_table_of_options_agrees_with_the_signatures_and_their_docstrings():
-    in_python = JobOptions.__optional_keys__
-    assert OPTIONS.keys() == in_python - {"queue", "retry", "delay", "due"} | {"due_time"}
-    assert TypeOptions.__optional_keys__ == {"queue", *DECLARED_OPTIONS}
-    assert {*DECLARED_OPTIONS} <= {*JobTypeDeclaration.__struct_fields__}
-    assert [name for name in in_python if f"\n    {name}: " not in inspect.getdoc(NewJob)] == []
-    assert [name for name in DECLARED_OPTIONS if name not in inspect.getdoc(tidelog.job_type)] == []
 
 
 def test_each_job_field_is_in_the_command_of_sql_and_has_its_columns():

@@ -38,6 +38,7 @@ from tidelog.cli.queues import check_queue
 from tidelog.runtime.connections import open_client
 from tidelog.util.formatting import due_after_call
 from tidelog_events.identity import DEFAULT_QUEUE, JobId, queue_of
+from tidelog_events.options import REMOVABLE_OPTIONS
 from tidelog_events.states import DependencyMode
 
 if TYPE_CHECKING:
@@ -45,15 +46,7 @@ if TYPE_CHECKING:
     from tidelog_projections.read.jobs import JobSummary
 
 _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags")
-
-
-class _Removable(StrEnum):
-    KEY = "key"
-    UNIQUE_KEY = "unique_key"
-    CONCURRENCY_KEY = "concurrency_key"
-    ORDER_KEY = "order_key"
-    DEBOUNCE = "debounce"
-    DATA_KEY = "data_key"
+_Removable = StrEnum("_Removable", REMOVABLE_OPTIONS)  # type: ignore[misc]  # mypy wants literal members
 
 
 async def enqueue(
