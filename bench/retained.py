@@ -25,6 +25,7 @@ from tidelog.core.changelog import InputPositions, position_change, take_changes
 from tidelog.core.decide import decide
 from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, PurgedJobs
 from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.work import NO_BATCH, Work, type_number
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord
 from tidelog.log.topics import Topics
@@ -81,7 +82,8 @@ async def write_remembered_keys(log: Log, topics: Topics, queue: str, count: int
     partition, producer = partition_of(queue, await log.partitions(topics.state)), await log.producer()
     for first in range(0, count, _KEYS_IN_ENTRY):
         digests = os.urandom(DIGEST_BYTES * _KEYS_IN_ENTRY)
-        purged = PurgedJobs(first=Sequence(10**9 + first), at=wall_clock(), digests=digests)
+        works = Work(type_number("work"), NO_BATCH).pack() * _KEYS_IN_ENTRY
+        purged = PurgedJobs(first=Sequence(10**9 + first), at=wall_clock(), digests=digests, works=works)
         record = NewRecord(topics.state, partition, f"{PURGED_JOBS}{purged.key}".encode(), encode(purged))
         await producer.append([record], timeout=_APPEND_SECONDS)
     await producer.close()

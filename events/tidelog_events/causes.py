@@ -28,6 +28,8 @@ class CancelKind(Enum):
     """The job had not started at its deadline, or waited for another attempt."""
     CALLER_ENDED = "caller-ended:"
     """The job that had called it no longer waits for it. The detail is the id of that job."""
+    REFUSED = "enqueue-refused:"
+    """It stands for a follow-up or a member that was refused. The detail is the reason, for people."""
     NAMED = ""
     """The detail is the actor of a command, or the cause that a worker gave."""
 

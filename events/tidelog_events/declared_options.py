@@ -89,6 +89,12 @@ def find_changed_value(
     return None
 
 
+def key_of_type(wire_name: str, key: str) -> str:
+    """A unique key that begins with its job type, and so never meets the declared keys of another type."""
+    prefix = f"{wire_name}:"
+    return key if key.startswith(prefix) else f"{prefix}{key}"
+
+
 class _Template:
     """The template of a key. The key identifies its values, and a job lacks it only if all are None."""
 
@@ -148,6 +154,8 @@ class _Rules:
         self.keys: list[tuple[str, _Template]] = []
         for option in KEY_OPTIONS:
             if (text := getattr(declaration, option)) is not None:
+                if option == "unique_key":
+                    text = key_of_type(wire_name.replace("{", "{{").replace("}", "}}"), text)
                 cls = _DataKeyTemplate if option == "data_key" else _Template
                 bounds = _JOB_KEY if option == "key" else _CONTROL_KEY
                 self.keys.append((option, cls(option, text, values, bounds)))

@@ -77,6 +77,39 @@ def test_ids_that_are_free_again_take_no_space(partition: _Partition) -> None:
     assert len(partition.store.take_purges(EVER, 9)) == 2
 
 
+def _results(partition: _Partition, *commands: WireObject) -> list[str]:
+    decisions = [decide(partition.state, parse_command(each), partition.now, (0,)) for each in commands]
+    return [decision.outputs[-1].answer.result for decision in decisions]
+
+
+def test_the_disk_remembers_the_type_of_each_purged_id(partition: _Partition) -> None:
+    for day, names in ((0, "ab"), (2, "cd")):
+        partition.play(*(enqueue(f"q/{name}", wire_name=name) for name in names))
+        partition.play(*(cancel(f"q/{name}") for name in names))
+        partition.advance_to(day + 2)
+    partition.restart()
+    assert not partition.state.jobs.purged
+    repeats = [enqueue(f"q/{name}", wire_name=name) for name in "acbd"]
+    assert _results(partition, *repeats) == ["Duplicate"] * 4
+    assert _results(partition, *(enqueue(f"q/{name}", wire_name="a") for name in "bcd")) == ["Invalid"] * 3
+
+
+def test_an_id_that_is_remembered_without_its_work_is_no_member_of_a_new_batch(partition: _Partition) -> None:
+    partition.play(enqueue("q/a"), enqueue("q/b"), cancel("q/a"), cancel("q/b"))
+    decide(partition.state, parse_command({"type": "purge", "job_id": "q/a", "keep_key": True}), 0, (0,))
+    fire_timers(partition.state, partition.now)
+    [entry] = partition.state.jobs.purged.values()
+    entry.works = b""  # as 0.12.0 writes it
+    decide(partition.state, parse_command({"type": "purge", "job_id": "q/b", "keep_key": True}), 0, (0,))
+    fire_timers(partition.state, partition.now)
+    partition.play(enqueue("q/open", batch=True), enqueue("q/ended", batch=True), cancel("q/ended"))
+    partition.restart()
+    others = [enqueue(job_id, wire_name="other") for job_id in ("q/a", "q/b")]
+    assert _results(partition, *others) == ["Duplicate", "Invalid"]
+    members = [enqueue("q/a", member_of=batch_id) for batch_id in ("q/open", "q/ended", "q/purged")]
+    assert _results(partition, *members) == ["Invalid", "Duplicate", "Duplicate"]
+
+
 def test_ids_do_not_pile_up_if_only_commands_purge(partition: _Partition) -> None:
     for number, day in enumerate([0, 2, 4, 60, 95]):
         partition.advance_to(day)

@@ -103,6 +103,7 @@ def test_follow_ups_in_other_partitions() -> None:
     ]
     script.do(1, claim("q", "w"))
     printed = script.do(2, report("w", success("q/a", follow_ups=follow_ups), command_id="done", actor="ann"))
+    refused = printed.transitions[-2]
     assert printed.steps == [
         "succeeded q/a",
         "enqueued r/plain",
@@ -110,8 +111,10 @@ def test_follow_ups_in_other_partitions() -> None:
         "enqueued r/sorry",
         "enqueued r/batch",
         "enqueued r/member",
+        f"enqueued {refused['job_id']}",
         "batch_closed r/batch",
     ]
+    assert refused["terminal_cause"] == "enqueue-refused:r/none is not an open batch"
     assert printed.transitions[0]["follow_ups"] == [each["job_id"] for each in follow_ups]
     assert {event["cause_command_id"] for event in printed.transitions} == {"done"}
     assert {(event["worker_id"], event["actor"]) for event in printed.transitions} == {("w", "ann")}

@@ -27,7 +27,7 @@ from tidelog_events.identity import CommandId, JobId, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
-from tidelog_events.replies import EnqueueReply, Result
+from tidelog_events.replies import EnqueueReply, InvalidReply, Result
 from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.transitions import Enqueued, JobTransition, Purged, Released, Revived, Transition
 
@@ -362,7 +362,8 @@ class PartitionsMachine(RuleBasedStateMachine):
             case Enqueued():
                 self.keys[event.job_id] = (event.job_id, event.sequence)
                 self.failed.discard(event.job_id)  # an earlier job with this id
-                if event.cause_command_id in self.enqueues:
+                is_placeholder = (event.terminal_cause or "").startswith("enqueue-refused:")
+                if event.cause_command_id in self.enqueues and not is_placeholder:
                     assert event.cause_command_id not in self.created, "a command creates one job"
                     assert event.job_id == self.enqueues[event.cause_command_id]
                     self.created.add(event.cause_command_id)
@@ -390,8 +391,8 @@ class PartitionsMachine(RuleBasedStateMachine):
 
     def _check_reply(self, output: OutgoingReply) -> None:
         reply = output.answer
-        if not isinstance(reply, EnqueueReply) or reply.command_id is None:
-            return
+        if not isinstance(reply, EnqueueReply | InvalidReply) or reply.command_id not in self.enqueues:
+            return  # a refused follow-up has the command id of its report
         self.replies[reply.command_id] += 1
         if reply.result is Result.OK:
             self.accepted.add(reply.command_id)

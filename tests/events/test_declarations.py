@@ -164,6 +164,7 @@ STORED_CAUSES = {
     "replaced-by:q/a:1": CancelCause(CancelKind.REPLACED, "q/a:1"),
     "deadline-passed": CancelCause(CancelKind.DEADLINE_PASSED),
     "caller-ended:q/a": CancelCause(CancelKind.CALLER_ENDED, "q/a"),
+    "enqueue-refused:q/a is taken": CancelCause(CancelKind.REFUSED, "q/a is taken"),
     "no-parent-failed, said ann": CancelCause(CancelKind.NAMED, "no-parent-failed, said ann"),
 }
 

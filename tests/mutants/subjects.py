@@ -50,6 +50,14 @@ SUBJECTS = {
         ),
         ("tests/values/large_values", "tests/values/encryption"),
     ),
+    "repeats": Subject(
+        tuple(f"services/tidelog/core/rules/{name}.py" for name in ("repeats", "followups", "placeholders")),
+        (
+            *(f"tests/core/test_{name}.py" for name in ("cases", "archive", "batches", "random_partitions")),
+            *(f"tests/testing/test_{name}.py" for name in ("repeats", "source_keys", "topics")),
+            "tests/roles/engine/test_repeats.py",
+        ),
+    ),
     "sweeper": Subject(
         ("services/tidelog/admin/sweeper.py", "projections/tidelog_projections/tables/large_values.py"),
         (_SWEEPER_TESTS,),

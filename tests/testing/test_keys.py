@@ -48,7 +48,7 @@ async def replace(h, job, key="doc", **options):
 
 async def test_a_key_that_another_type_holds_is_refused(h):
     first = await h.enqueue(invoice.job(), key="order-7")
-    with pytest.raises(InvalidCommand, match=r"type 'invoice'.*Put the job type into the key"):
+    with pytest.raises(InvalidCommand, match=r"type 'invoice'.*two kinds of work"):
         await h.enqueue(receipt.job(), key="order-7")
     assert await h.enqueue(invoice.job(), key="order-7") == first
     with pytest.raises(InvalidCommand, match="nothing was sent"):
@@ -59,12 +59,12 @@ async def test_a_key_that_another_type_holds_is_refused(h):
 @pytest.mark.parametrize(
     ("existing", "follow_ups", "state"),
     [
-        (["invoice"], ["receipt"], "DeadLettered"),
+        (["invoice"], ["receipt"], "Succeeded"),
         ([], ["invoice", "receipt"], "DeadLettered"),
         (["invoice"], ["invoice", "invoice"], "Succeeded"),
     ],
 )
-async def test_a_follow_up_with_the_key_of_another_type_fails_its_job(h, existing, follow_ups, state):
+async def test_only_two_types_of_one_attempt_under_one_key_fail_its_job(h, existing, follow_ups, state):
     for name in existing:
         await h.enqueue(name, {}, key="order-7")
     job_id = await h.enqueue(order.job(follow_ups))

@@ -92,7 +92,8 @@ async def test_a_batch_that_an_operator_has_cancelled_gets_no_more_members(h):
         await batch.enqueue(crawl.job("home"), key="home")
     await h.cancel(batch.job_id)
     await h.run_until_idle()
-    assert len(h.jobs(wire_name="crawl")) == 1
+    others = [job for job in h.jobs(wire_name="crawl") if job.job_id != "default/home"]
+    assert [(job.state, job.attempt, job.member_of) for job in others] == [("Cancelled", 0, None)] * 2
 
 
 async def test_a_caller_keeps_a_child_that_has_failed_long_before_it(h):

@@ -158,7 +158,8 @@ def job_type(wire_name: str, *, emits: object = None, **options: Unpack[TypeOpti
         options: what each job gets unless its enqueue says otherwise. `NewJob` explains them: queue,
             priority, key, unique_key, concurrency_key, order_key, continue_on_failure, debounce, data_key,
             tags. Keys and the texts of tags are templates, in which `{name}` stands for an argument, and
-            `{name.field}` for a field of one. If all values of a key are None, the job lacks it.
+            `{name.field}` for a field of one. If all values of a key are None, the job lacks it. A
+            `unique_key` begins with the wire name, so it never meets the jobs of another type.
 
     Raises:
         DefinitionError: an option is wrong, or the type hints of the function cannot be converted to JSON.

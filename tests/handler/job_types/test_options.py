@@ -173,7 +173,7 @@ def test_each_option_is_derived_with_the_defaults_of_the_arguments(shop, copy):
     h, book = shop
     job = h.job(h.enqueue(copy(book.job(7))))
     assert job.job_id == "default/booking-7"
-    assert options_of(job) == (3, "u-7", "acme", "acme:7", True, ("ledger", ("tenant", "acme")))
+    assert options_of(job) == (3, "book:u-7", "acme", "acme:7", True, ("ledger", ("tenant", "acme")))
     assert b"tenant-acme" in job.payload
 
 
@@ -194,7 +194,7 @@ def test_false_removes_a_key_and_none_keeps_it(shop):
     assert "booking" not in job.job_id
     assert b"tenant-acme" not in job.payload
     assert options_of(h.job(h.enqueue(book.job(7), **dict.fromkeys(names))))[1:5] == (
-        "u-7",
+        "book:u-7",
         "acme",
         "acme:7",
         True,

@@ -66,7 +66,7 @@ async def test_so_is_a_follow_up_whose_id_another_type_has_and_it_can_be_sent_ag
         assert (await wide_house.ask(again))["result"] == "Ok"
     assert (again["wire_name"], again["payload"]) == ("receipt", {"order": 7})
     reason = dict(rejected.headers)["reason"].decode()
-    assert reason.startswith("Invalid: The follow-up shop/order-7 of the type 'receipt' never runs")
+    assert reason.startswith("Invalid: shop/order-7 is taken by a job of the type 'invoice'")
 
 
 async def test_a_repeated_follow_up_is_not(wide_house: House) -> None:

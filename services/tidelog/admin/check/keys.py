@@ -19,7 +19,7 @@ from tidelog.admin.check.shapes import JobShape, UsedTemplate
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.topics.source_record import StoredRecord
 from tidelog_events.declarations import JobTypeDeclaration
-from tidelog_events.declared_options import TextOf, declared_key
+from tidelog_events.declared_options import TextOf, declared_key, key_of_type
 from tidelog_events.identity import ALL_QUEUES, OF_SOURCE, actor_of, is_generated
 from tidelog_events.key_texts import KeyTemplate, is_marked, parse_template
 from tidelog_events.template_values import UnfitArgument
@@ -45,7 +45,7 @@ def keys_of(job: LiveJob | Enqueued | SchedulePayload) -> dict[str, str]:
     keys = {"concurrency_key": job.concurrency_key, "order_key": job.order_key}
     if not isinstance(job, SchedulePayload):
         if job.debounce_until is None:
-            keys["unique_key"] = job.unique_key
+            keys["unique_key"] = job.unique_key and key_of_type(job.wire_name, job.unique_key)
         else:
             keys["debounce"] = (job.unique_key or "").removeprefix(f"{job.wire_name}:")
         key = job.job_id.partition("/")[2]
@@ -158,7 +158,7 @@ class KeyCheck:
                 return None  # its sender has chosen it
             comparison.differs = True
             return comparison.changed
-        if key == _plain_text(new, option, arguments.text_of):
+        if key == _plain_key(wire_name, new, option, arguments.text_of):
             comparison.agrees = True
             return comparison.marked
         if new_key is None:
@@ -269,6 +269,12 @@ def _is_refused(wire_name: str, declaration: JobTypeDeclaration, text_of: TextOf
     if _plain_text(declaration, "data_key", text_of) is None:
         return False
     return declared_key(wire_name, declaration, "data_key", text_of) is None
+
+
+def _plain_key(wire_name: str, declaration: JobTypeDeclaration, option: str, text_of: TextOf) -> str | None:
+    """The plain text of a key, as `keys_of` would give it."""
+    text = _plain_text(declaration, option, text_of)
+    return key_of_type(wire_name, text) if text and option == "unique_key" else text
 
 
 def _plain_text(declaration: JobTypeDeclaration, option: str, text_of: TextOf) -> str | None:

@@ -143,19 +143,15 @@ async def _submit_in_order(
 
     Raises:
         UnknownParent: the jobs have a circular dependency.
-        InvalidCommand: jobs of two types have the same id.
+        InvalidCommand: jobs with the same id differ in their type or their batch.
         ValueError: two jobs have the same `command_id`.
         LogUnavailable: nothing was sent.
         ClientClosed: the client was closed. The message says whether the log may have some of them.
     """
     by_id: dict[str, NewJob] = {}
     for job in jobs:
-        if (first := by_id.setdefault(job.job_id, job)) is not job and first.wire_name != job.wire_name:
-            raise InvalidCommand(
-                "key",
-                f"jobs of the types {first.wire_name!r} and {job.wire_name!r} have the id {job.job_id}, so "
-                "nothing was sent. Put the job type into the key",
-            )
+        if (first := by_id.setdefault(job.job_id, job)) is not job:
+            _check_repeat(first, job)
     if len({job.command_id for job in by_id.values()}) < len(by_id):
         raise ValueError("two jobs have the same command_id; omit it for a random one")
     in_order = _in_order_of_changes(by_id, generations(by_id))
@@ -178,6 +174,22 @@ async def _submit_in_order(
             for result in latest.values()
         )
     return [results[job.job_id] for job in jobs]
+
+
+def _check_repeat(first: NewJob, job: NewJob) -> None:
+    """Raise unless a job that is not sent does the same work as the first one with its id."""
+    if first.wire_name != job.wire_name:
+        raise InvalidCommand(
+            "key",
+            f"jobs of the types {first.wire_name!r} and {job.wire_name!r} have the id {job.job_id}, so "
+            "nothing was sent. Give each kind of work keys of its own",
+        )
+    if (batch_id := job.command().member_of) not in (None, first.command().member_of):
+        raise InvalidCommand(
+            "key",
+            f"a member of {batch_id} and a job outside of it have the id {job.job_id}, so nothing was sent. "
+            "Leave one of them out, or put the batch into the key",
+        )
 
 
 def generations(by_id: Mapping[str, JobT]) -> list[list[JobT]]:

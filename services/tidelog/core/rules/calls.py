@@ -16,6 +16,7 @@ from tidelog.core.rules.control import request_cancellation, requeue_job
 from tidelog.core.rules.creation import create_job, exceeded_limit
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.followups import parse_entry, read_entry, reason_of
+from tidelog.core.rules.repeats import why_no_repeat
 from tidelog.core.rules.steps import (
     StepRefusal,
     ends_wait,
@@ -274,7 +275,8 @@ def start_child(decision: Decision, message: StartChild) -> None:
     elif command is None:
         failure = CallFailure(cause="it was purged or lost", lost=True)
     elif job_id in state.jobs or job_id in state.pending or (state.was_purged(job_id) and last is None):
-        failure = CallFailure(cause="another job has its id, or had it", lost=True)
+        cause = why_no_repeat(state, command, job_id) or "another job has its id, or had it"
+        failure = CallFailure(cause=cause, lost=True)
     elif last is not None and last.has_worked:
         cause = "it has done work, and was purged. Another requeue runs it again from its start"
         failure = CallFailure(state=last.state, cause=cause, lost=True)

@@ -8,6 +8,7 @@ from tidelog.core.messages import StartChild
 from tidelog.core.rules.deadlines import is_too_late
 from tidelog.core.rules.dependencies import has_line, leave_line, resolve_dependents
 from tidelog.core.rules.enqueue import revive_job
+from tidelog.core.rules.repeats import holder_of_key
 from tidelog.core.rules.steps import end_of_sleep
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import SIGNAL
@@ -179,7 +180,7 @@ def _obstacle_to_requeue(decision: Decision, job: Job, command: Requeue | Enqueu
         return "it has undone its work"
     # Undos need no key. Its holder may be the job's own caller, which waits for them.
     needs_key = type(command) is not Cancel and not job.is_undoing
-    if needs_key and job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
+    if needs_key and holder_of_key(decision.state, job) is not None:
         return "another job has its unique key"
     if isinstance(command, Enqueue) and job.journal is not None and job.journal.cleaned_up_after is not None:
         return "it has cleaned up after a failed step. Requeue it with an option first"

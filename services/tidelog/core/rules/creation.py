@@ -5,11 +5,14 @@ A new job is Cancelled if it can never run, AwaitingParent if it has to wait, an
 
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from tidelog.core.decision import Decision
 from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.batches import may_join
 from tidelog.core.rules.debounces import cover, debounced
 from tidelog.core.rules.dependencies import has_line, resolve_dependents
+from tidelog.core.rules.repeats import unique_key_in_use, why_no_repeat
 from tidelog.core.rules.unique import replace_waiting
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import GATES, PARENTS, ParentStates
@@ -19,7 +22,7 @@ from tidelog_events.causes import DEADLINE_PASSED, CancelCause
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId, WorkerId
 from tidelog_events.instants import Instant, later
-from tidelog_events.replies import Result
+from tidelog_events.replies import EnqueueReply, InvalidReply, Result
 from tidelog_events.retry import stored_retry
 from tidelog_events.specs import SignalSpec, copy_job_spec
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
@@ -30,11 +33,25 @@ _new_enqueued: Final = constructor(Enqueued)
 
 
 class EnqueueRefusal(NamedTuple):
-    """Why a job was not created. After a conflict, `job_id` is the job that holds the unique key."""
+    """Why a job was not created.
+
+    Attributes:
+        job_id: after a conflict, the job that holds the unique key.
+        is_repeat: whether that job does the same work, so that nothing is lost.
+    """
 
     result: Result
     message: str
     job_id: JobId | None = None
+    is_repeat: bool = False
+
+    def reply_to(self, decision: Decision, command: Enqueue) -> None:
+        """Reply to the refused command. If nobody awaits that, all but a repeat goes to `rejects`."""
+        if self.result is Result.INVALID:
+            decision.refuse(command, self.result, InvalidReply, field="job_id", message=self.message)
+        else:
+            reply = decision.reply if self.is_repeat else decision.refuse
+            reply(command, self.result, EnqueueReply, job_id=self.job_id, message=self.message)
 
 
 def create_job(
@@ -46,6 +63,7 @@ def create_job(
     reporter: Job | None = None,
     worker_id: WorkerId | None = None,
     caller: Caller | None = None,
+    cause: CancelCause | None = None,
 ) -> EnqueueRefusal | None:
     """Create a job whose parents are known. Returns the refusal if it cannot be created.
 
@@ -57,12 +75,16 @@ def create_job(
         reporter: for a follow-up, the running job that it follows, if that is in this partition.
         worker_id: for a follow-up, the worker that reported the success.
         caller: for the child of a call, the job that waits for it.
+        cause: for a placeholder, the cause with which it is created as Cancelled.
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
     debounce_until = replaced_change = None
     if command.debounce is not None:
         command, debounce_until, replaced_change = debounced(decision, command, command.debounce)
+    elif command.unique_key is not None:
+        key = unique_key_in_use(decision.state, command.target_queue, command.wire_name, command.unique_key)
+        command = command if key == command.unique_key else replace(command, unique_key=key)
     due_time = decision.now if command.due_time is None else command.due_time
     deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
     if debounce_until is not None:  # after the deadline, which must not count from a time in the past
@@ -70,7 +92,7 @@ def create_job(
 
     # A job that can never run is created as Cancelled, and takes no unique key.
     has_gates = bool(parents) or command.signal is not None or command.batch
-    cause = _failure(command, parents) if has_gates else None
+    cause = _failure(command, parents) if has_gates else cause
     if cause is None and deadline is not None and deadline <= decision.now:
         cause = DEADLINE_PASSED
     takes_key = command.unique_key is not None and cause is None
@@ -151,8 +173,10 @@ def _take_unique_key(
     holders = decision.state.queue(command.target_queue).holders(command.unique_key)
     holders = [holder for holder in holders if all(holder is not job for job in besides)]
     if holders and command.on_conflict is OnConflict.REJECT:
-        message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
-        return EnqueueRefusal(Result.CONFLICT, message, holders[0].job_id)
+        holder_id = holders[0].job_id
+        message = f"{holder_id} has the unique key {command.unique_key!r}"
+        is_repeat = why_no_repeat(decision.state, command, holder_id) is None
+        return EnqueueRefusal(Result.CONFLICT, message, holder_id, is_repeat)
     half_done_too = command.on_conflict is OnConflict.REPLACE_HALF_DONE
     replace_waiting(decision, holders, job_id, half_done_too=half_done_too)
     return None

@@ -2,9 +2,12 @@
 
 Follow-ups for other partitions are sent there as messages. Their enqueue is never pending, because their only
 parent can be the job that has succeeded.
+
+The partition of a follow-up may learn of it only after the success. So whatever depends on that partition's
+state never refuses the success, even if both jobs share a partition. It refuses only that follow-up.
 """
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,26 +15,44 @@ from tidelog.core.decision import Decision
 from tidelog.core.job_types import entry_as_declared
 from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkParent
 from tidelog.core.rules.batches import close
-from tidelog.core.rules.creation import create_job, exceeded_limit
+from tidelog.core.rules.creation import EnqueueRefusal, create_job, exceeded_limit
+from tidelog.core.rules.placeholders import leave_placeholder
+from tidelog.core.rules.repeats import why_no_repeat
 from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success
 from tidelog_events.fields import InvalidValue
-from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
+from tidelog_events.identity import JobId, Sequence, WorkerId, derived_key, partition_of, queue_of
 from tidelog_events.jsontext import Json, JsonBytes, loads
 from tidelog_events.parsing import parse_command
-from tidelog_events.replies import InvalidReply, Result
+from tidelog_events.replies import Result
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 
 _COMMON_FIELDS: Final = frozenset({"type", *Command.__struct_fields__})
 
 
+class _Origin(NamedTuple):
+    """The success that starts a follow-up.
+
+    Attributes:
+        worker_id: the worker that has reported it.
+        sequence: the enqueue sequence of its job.
+        reporter: that job, if it is in this partition.
+        link: the follow-up's dependency on that job, if it is in another one.
+    """
+
+    worker_id: WorkerId
+    sequence: Sequence
+    reporter: Job | None = None
+    link: LinkParent | None = None
+
+
 def start_follow_ups(
     decision: Decision, report: Report, row: Success, reporter: Job
 ) -> tuple[JobId, ...] | None:
-    """Enqueue the follow-ups of a job that is about to succeed. Any that cannot be created are skipped.
+    """Enqueue the follow-ups of a job that is about to succeed.
 
     Returns all their ids. If one is invalid, returns None and enqueues nothing.
     """
@@ -39,6 +60,7 @@ def start_follow_ups(
     if follow_ups is None:
         return None
     state = decision.state
+    origin = _Origin(report.worker_id, reporter.enqueue_sequence, reporter)
     batches: list[JobId] = []
     batches_elsewhere: list[JobId] = []
     for job_id, command in follow_ups:
@@ -46,13 +68,8 @@ def start_follow_ups(
             _send(decision, command, job_id, report.worker_id, reporter)
             if command.batch:
                 batches_elsewhere.append(job_id)
-        elif not state.is_taken(job_id):
-            parents = dict.fromkeys(command.parents, reporter.state)
-            refusal = create_job(
-                decision, command, job_id, parents, reporter=reporter, worker_id=report.worker_id
-            )
-            if refusal is None and command.batch:
-                batches.append(job_id)
+        elif _start(decision, command, job_id, origin) and command.batch:
+            batches.append(job_id)
     for job_id in batches:
         close(decision, state.jobs.whole(job_id), actor=report.actor, worker_id=report.worker_id)
     for job_id in batches_elsewhere:
@@ -116,20 +133,10 @@ def _read(
             position = *decision.position, reporter.enqueue_sequence, number
             key = derived_key(decision.now, decision.state.partition, *position)
             job_id = JobId(f"{command.target_queue}/{key}")
-        elif _has_other_type(decision.state, job_id, command.wire_name):
-            return None
         found.append(
             (job_id, replace(command, command_id=report.command_id, actor=report.actor, job_id=job_id))
         )
     return found
-
-
-def _has_other_type(state: PartitionState, job_id: JobId, wire_name: str) -> bool:
-    pending = state.pending.get(job_id)
-    if pending is not None and isinstance(pending.command, Enqueue):
-        return pending.command.wire_name != wire_name
-    existing = state.jobs.load(job_id) if state.owns(job_id) else None
-    return existing is not None and existing.wire_name != wire_name
 
 
 def parse_entry(text: JsonBytes) -> Enqueue | None:
@@ -157,46 +164,76 @@ def _parse(fields: Json) -> Enqueue | None:
 
 
 def follow_up(decision: Decision, message: FollowUp) -> None:
-    """Enqueue a follow-up of a job in another partition. It is skipped if it cannot be created."""
-    state, command, link = decision.state, message.command, message.link
+    """Enqueue a follow-up of a job in another partition."""
+    command, link = message.command, message.link
     job_id = command.job_id
     if job_id is None:
         raise ValueError("a follow-up has no job id")
-    if _has_other_type(state, job_id, command.wire_name):  # its sender has succeeded already
-        _refuse(decision, command)
-    if link is None:
-        if not state.is_taken(job_id):
-            create_job(decision, command, job_id, {}, worker_id=message.worker_id)
-        return
-    existing = state.jobs.load(job_id)
-    if existing is not None and (existing.pending_number, [*existing.parents]) == (
-        link.pending_number,
-        [link.parent_id],
-    ):
+    if link is not None and _is_linked(decision.state.jobs.load(job_id), link):
         return  # the message came twice
-    is_created = False
-    if not state.is_taken(job_id):
-        parent = ParentState(state=JobState.SUCCEEDED, sequence=message.parent_sequence)
-        # This entry exists only while the job is created. The job takes its pending number and its parent's
-        # sequence from it.
-        state.pending[job_id] = PendingEnqueue(
-            job_id=job_id, number=link.pending_number, command=command, parents={link.parent_id: parent}
-        )
-        parents = {link.parent_id: JobState.SUCCEEDED}
-        is_created = create_job(decision, command, job_id, parents, worker_id=message.worker_id) is None
-        del state.pending[job_id]
-    if not is_created:
+    origin = _Origin(message.worker_id, message.parent_sequence, link=link)
+    if not _start(decision, command, job_id, origin) and link is not None:
         decision.messages.append(derive(DependentEnded, link))
 
 
-def _refuse(decision: Decision, command: Enqueue) -> None:
-    """Refuse a follow-up whose id is taken. Nobody awaits the reply, so the command goes to `rejects`."""
-    message = (
-        f"The follow-up {command.job_id} of the type {command.wire_name!r} never runs, because a job of "
-        "another type has its id. Put the job type into the key, and enqueue the follow-up again"
+def _is_linked(job: Job | None, link: LinkParent) -> bool:
+    return (
+        job is not None and job.pending_number == link.pending_number and [*job.parents] == [link.parent_id]
     )
-    decision.reply(command, Result.INVALID, InvalidReply, field="job_id", message=message)
-    decision.warnings += (f"{message}.",)  # the test harness has no `rejects`
+
+
+def _start(decision: Decision, command: Enqueue, job_id: JobId, origin: _Origin) -> bool:
+    """Create a follow-up in its partition, skip it as a repeat, or refuse it. True if it was created."""
+    if decision.state.is_taken(job_id):
+        reason = _why_no_repeat(decision.state, command, job_id, origin.reporter)
+        if reason is not None:
+            _refuse(decision, command, EnqueueRefusal(Result.INVALID, reason), origin)
+        return False
+    refusal = _create(decision, command, job_id, origin)
+    if refusal is not None and not refusal.is_repeat:
+        _refuse(decision, command, refusal, origin)
+    return refusal is None
+
+
+def _why_no_repeat(
+    state: PartitionState, command: Enqueue, job_id: JobId, reporter: Job | None
+) -> str | None:
+    """A job with a follow-up of its own id wants another round, except for a member that finds itself."""
+    reason = why_no_repeat(state, command, job_id)
+    if reason is not None or reporter is None or job_id != reporter.job_id:
+        return reason
+    if command.member_of is not None and command.payload == reporter.payload:
+        return None
+    return (
+        f"{job_id} has asked for a follow-up with its own id. To start another round, pass key=False, or put "
+        "the round into the key"
+    )
+
+
+def _create(decision: Decision, command: Enqueue, job_id: JobId, origin: _Origin) -> EnqueueRefusal | None:
+    state, reporter, link = decision.state, origin.reporter, origin.link
+    if link is None:
+        parents = {} if reporter is None else dict.fromkeys(command.parents, reporter.state)
+        return create_job(decision, command, job_id, parents, reporter=reporter, worker_id=origin.worker_id)
+    parent = ParentState(state=JobState.SUCCEEDED, sequence=origin.sequence)
+    # This entry exists only while the job is created. The job takes its pending number and its parent's
+    # sequence from it.
+    state.pending[job_id] = PendingEnqueue(
+        job_id=job_id, number=link.pending_number, command=command, parents={link.parent_id: parent}
+    )
+    parents = {link.parent_id: JobState.SUCCEEDED}
+    refusal = create_job(decision, command, job_id, parents, worker_id=origin.worker_id)
+    del state.pending[job_id]
+    return refusal
+
+
+def _refuse(decision: Decision, command: Enqueue, refusal: EnqueueRefusal, origin: _Origin) -> None:
+    """Leave a placeholder for a follow-up. Nobody awaits the reply, so the command goes to `rejects`."""
+    reporter, worker_id = origin.reporter, origin.worker_id
+    if leave_placeholder(
+        decision, command, refusal.message, origin.sequence, reporter=reporter, worker_id=worker_id
+    ):
+        refusal.reply_to(decision, command)
 
 
 def follow_ups_sent(decision: Decision, message: FollowUpsSent) -> None:

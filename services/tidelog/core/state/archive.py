@@ -22,6 +22,7 @@ from tidelog.core.state.entities import (
     Table,
     id_digest,
 )
+from tidelog.core.state.work import MISSING_BATCH, NO_BATCH, Work, batch_number, type_number
 from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.states import LEASED, JobState
@@ -47,6 +48,9 @@ class Archive(Protocol):
 
     def find(self, job_id: JobId) -> Job | Instant | None:
         """The ended job with this id, or the time of its purge if the id is still remembered."""
+
+    def purged_work(self, job_id: JobId) -> Work | None:
+        """The work of a purged job whose id is still remembered, if that is known."""
 
     def members(self, batch_id: JobId) -> Iterable[Job]:
         """The ended members of this batch, or of an earlier one with its id, that did not succeed at once."""
@@ -86,17 +90,29 @@ class PurgedIds(Table[str, PurgedJobs]):
         super().__init__(PurgedJobs, PURGED_JOBS, attrgetter("key"))
         self.purged_at: dict[bytes, Instant] = {}
 
-    def remember(self, job_id: JobId, sequence: Sequence, at: Instant, *, is_brief: bool = False) -> None:
+    def remember(
+        self, job_id: JobId, work: Work, sequence: Sequence, at: Instant, *, is_brief: bool = False
+    ) -> None:
         """Keep the id of a job taken. `sequence` is the sequence of its `purged` event."""
         open_entries = (each for each in islice(reversed(self.values()), 2) if each.at == at)
         last = next(open_entries, None)
-        if last is None or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
+        if last is None or not last.works or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
             last = PurgedJobs(first=Sequence(sequence + BRIEF_IDS * is_brief), at=at, digests=b"")
             self[last.key] = last
         digest = id_digest(job_id)
         last.digests += digest
+        last.works += work.pack()
         self.changed[last.key] = None
         self.purged_at[digest] = at
+
+    def work_of(self, job_id: JobId, archive: Archive | None) -> Work | None:
+        """The work of a purged job whose id is still taken, if that is known."""
+        digest = id_digest(job_id)
+        at = self.purged_at[digest]
+        for purged in reversed(self.values()):
+            if purged.at == at and purged.position_of(digest) is not None:
+                return purged.work_of(digest)
+        return None if archive is None else archive.purged_work(job_id)
 
     def release(self, until: Instant, archive: Archive | None) -> None:
         """Delete some of the ids of jobs that were purged up to an instant."""
@@ -193,6 +209,14 @@ class JobTable(Table[JobId, AnyJob]):
         """The batch of a member. None if it was purged, even if its id was reused."""
         batch = None if member.member_of is None else self.load(member.member_of)
         return batch if batch is not None and batch.enqueue_sequence < member.enqueue_sequence else None
+
+    def work_of(self, job: Job) -> Work:
+        """The type and the batch of a job."""
+        job_type = type_number(job.wire_name)
+        if job.member_of is None:
+            return Work(job_type, NO_BATCH)
+        batch = self.batch_of(job)
+        return Work(job_type, MISSING_BATCH if batch is None else batch_number(batch.enqueue_sequence))
 
     def members(self, batch: Job) -> Iterator[AnyJob]:
         """The members of a batch that have not been purged, except for archived ones that succeeded at once.

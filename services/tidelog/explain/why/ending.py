@@ -33,6 +33,7 @@ _BECAUSE: Final = {
     CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
     CancelKind.DEADLINE_PASSED: "its deadline passed",
     CancelKind.CALLER_ENDED: "its caller {} no longer waits for it",
+    CancelKind.REFUSED: "it stands for a job that was refused: {}",
 }
 
 

@@ -43,6 +43,7 @@ from tidelog.core.state.entities import (
     id_digest,
 )
 from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.work import Work
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.roles.engine import disk
 from tidelog.util.private import create_folder, make_private
@@ -138,6 +139,8 @@ class Store:
         """The key at which each scan continues."""
         self._taken_purges = dict.fromkeys("01", "")
         """Where to go on among the ids of purged jobs, by the first digit of their keys."""
+        self._last_purged: PurgedJobs | None = None
+        """The entry that `purged_work` has read last. A repeated list of jobs needs it thousands of times."""
         self._begun = self._committed = 0  # transactions
         self._in_flight: dict[str, bytes | None] = {}
         self._unsaved: dict[str, bytes | None] = {}
@@ -361,6 +364,20 @@ class Store:
         if raw.startswith(_PURGED_PREFIX):
             return Instant(_PURGED.unpack(raw)[1])
         return decode_job(raw)
+
+    def purged_work(self, job_id: JobId) -> Work | None:
+        digest = id_digest(job_id)
+        row = self._get(b"j" + digest)
+        if row is None or not row.startswith(_PURGED_PREFIX):
+            return None
+        _, at, first = _PURGED.unpack(row)
+        purged = self._last_purged
+        if purged is None or purged.first != first or purged.position_of(digest) is None:
+            key = PurgedJobs(first=first, at=at, digests=b"").key
+            if (raw := self._get(b"t" + _PURGED_PREFIX + key.encode())) is None:
+                return None
+            purged = self._last_purged = decode(PurgedJobs, raw)
+        return purged.work_of(digest)
 
     def members(self, batch_id: JobId) -> Iterator[Job]:
         prefix = b"m" + id_digest(batch_id)

@@ -305,8 +305,8 @@ class Attempts:
                 self._report_failure(
                     lease,
                     "FollowUpRefused: the handler finished, but the engine rejected one of its follow-ups, "
-                    "and enqueued none. A job of another type may have its key, or workers and engines have "
-                    "different releases.",
+                    "and enqueued none. It may not fit the declaration of its job type, or workers and "
+                    "engines have different releases.",
                     now,
                     due=None,
                 )

@@ -1,0 +1,56 @@
+"""Leaves a Cancelled job in place of a refused one whose sender cannot be told (docs/how-to/keys.md#repeats).
+
+Without it, the batch or the workflow of the refused job would succeed although work is missing.
+"""
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.batches import may_join
+from tidelog.core.rules.creation import create_job
+from tidelog.core.state.entities import Job
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.commands import Enqueue
+from tidelog_events.identity import JobId, Sequence, WorkerId, follow_up_key
+
+
+def leave_placeholder(
+    decision: Decision,
+    command: Enqueue,
+    reason: str,
+    origin: Sequence,
+    *,
+    reporter: Job | None = None,
+    worker_id: WorkerId | None = None,
+) -> bool:
+    """Create the placeholder of a refused job. Returns False if it exists, because the job came twice.
+
+    It has an id of its own, and neither parents nor a unique key or an order key, so it holds up no job.
+
+    Args:
+        decision: the current decision.
+        command: describes the refused job.
+        reason: why that job was refused.
+        origin: the enqueue sequence of the job that has asked for it, or else of its batch.
+        reporter, worker_id: as for `create_job`.
+    """
+    state, batch_id = decision.state, command.member_of
+    key = follow_up_key(command.job_id, command.wire_name, batch_id, command.command_id, origin)
+    job_id = JobId(f"{command.target_queue}/{key}")
+    if state.is_taken(job_id):
+        return False
+    placeholder = Enqueue(
+        actor=command.actor,
+        wire_name=command.wire_name,
+        job_id=job_id,
+        payload=command.payload,
+        tags=command.tags,
+        retry=command.retry,
+        priority=command.priority,
+        trace_context=command.trace_context,
+        workflow_id=command.workflow_id,
+        concurrency_key=command.concurrency_key,
+        member_of=batch_id if batch_id and may_join(decision, batch_id, reporter) else None,
+    )
+    cause = CancelCause(CancelKind.REFUSED, reason)
+    create_job(decision, placeholder, job_id, {}, reporter=reporter, worker_id=worker_id, cause=cause)
+    decision.warn_once(state.jobs.whole(job_id), "refusal", f"stands for a job that was refused: {reason}")
+    return True
