@@ -96,7 +96,7 @@ def set_key(decision: Decision, command: SetKey) -> None:
             )
         )
         decision.wake_claims(queue)
-    await_extra_jobs(decision, queue, key)
+        await_extra_jobs(decision, queue, key)
     decision.reply(command, Result.OK)
 
 

@@ -25,11 +25,20 @@ def pause_queue(decision: Decision, command: PauseQueue) -> None:
 
 
 def await_extra_jobs(decision: Decision, name: QueueName, key: str | None = None) -> None:
-    """Confirm a pause or a limit only when no worker can start an extra job that it has got before."""
+    """Confirm a pause or a limit only when no worker can start an extra job that it has got before.
+
+    The partition commits nothing meanwhile, so this waits only for the jobs that the command affects. A
+    paused queue or key gets no extra jobs, so a repeated pause finds none that the first has not awaited.
+    """
     queue = decision.state.queue(name)
-    if key is None or key in queue.leased_by_key:
-        for lease in queue.extra_leases.values():
-            decision.not_before = max(lease.start_by, decision.not_before or lease.start_by)
+    if key is not None and key not in queue.leased_by_key:
+        return
+    for claim, lease in queue.extra_leases.items():
+        if lease.start_by <= (decision.not_before or decision.now):
+            continue
+        jobs = map(decision.state.jobs.whole, queue.granted[claim])
+        if key is None or any(job.extra is not None and job.concurrency_key == key for job in jobs):
+            decision.not_before = lease.start_by
 
 
 def pause_for_worker(decision: Decision, queue: QueueName, until: Instant, worker_id: WorkerId) -> None:
