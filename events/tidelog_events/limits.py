@@ -1,15 +1,17 @@
 """The limits of a queue as one value, which code declares (docs/how-to/queues.md#declared-limits)."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from fractions import Fraction
+from math import ceil
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
 from tidelog_events import bounds
-from tidelog_events.fields import InvalidValue, seconds, whole_number
+from tidelog_events.fields import InvalidValue, read_fields, seconds, whole_number
 from tidelog_events.instants import SECOND, Micros
+from tidelog_events.jsontext import Json
 
 
 def _within_window(window: Micros) -> Micros:
@@ -24,11 +26,44 @@ WindowField: TypeAlias = Annotated[
 
 
 class Rate(msgspec.Struct, frozen=True, gc=False):
-    """At most `limit` jobs are granted in each window, after a `burst`."""
+    """A token bucket that holds `burst` tokens, and gains `limit` in each window. Each lease takes one."""
 
     limit: Annotated[int, whole_number(1, bounds.MAX_RATE)]
     window_seconds: WindowField
     burst: Annotated[int, whole_number(1, bounds.MAX_RATE)]
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether no window holds more than `limit` leases, as for a rate that is written without a burst."""
+        return self.burst == strict_burst(self.limit, self.window_seconds)
+
+    def most_starts(self, window: Micros) -> int:
+        """The most jobs that it lets start within a window of any length."""
+        by_tokens = self.burst - 1 + ceil(Fraction(self.limit * window, self.window_seconds))
+        by_windows = self.limit * ceil(Fraction(window, self.window_seconds))
+        return min(by_tokens, by_windows) if self.is_strict else by_tokens
+
+
+def strict_burst(limit: int, window: Micros) -> int:
+    """The burst that makes a rate strict. Stored rates depend on it, so it must never change.
+
+    It lets a few jobs start at once. It also covers a fifth of a second, so that no token is lost between two
+    claims. It is one less than a power of two, and below `limit`, because such a burst is rarely chosen.
+    A field of its own would be lost whenever an engine or a projector of 0.12.0 handles the rate.
+    """
+    wanted = max(7, limit // 20, limit * SECOND // (5 * window))
+    return max(min((1 << wanted.bit_length()) - 1, limit - 1), 1)
+
+
+def with_strict_burst(fields: Mapping[str, Json]) -> dict[str, Json]:
+    """The fields of a rate from a user, who need not give a burst. Invalid ones are left to their reader."""
+    if fields.get("limit") is None or fields.get("burst") is not None:
+        return dict(fields)
+    try:
+        rate = read_fields(Rate, {"window_seconds": 1, **fields, "burst": 1})
+    except InvalidValue:
+        return {**fields, "burst": 1}
+    return {**fields, "burst": strict_burst(rate.limit, rate.window_seconds)}
 
 
 def estimate_tokens(limit: int | None, window_seconds: float | None, burst: int | None) -> int | None:
@@ -93,12 +128,21 @@ def _lowest(limits: Iterable[int | None]) -> int | None:
 
 
 def _slowest(rates: Iterable[Rate | None]) -> Rate | None:
-    """The lowest rate with the smallest burst, which may come from another declaration."""
+    """The lowest rate with the smallest burst, slowed down until it keeps the number of each strict rate."""
     given = list(filter(None, rates))
     if not given:
         return None
-    slowest = min(given, key=lambda rate: (Fraction(rate.limit, rate.window_seconds), rate.limit))
-    return Rate(slowest.limit, slowest.window_seconds, min(rate.burst for rate in given))
+    burst = min(rate.burst for rate in given)
+    strict = [rate for rate in given if rate.is_strict]
+    slowest = min((Rate(rate.limit, rate.window_seconds, burst) for rate in given), key=_speed)
+    if all(slowest.most_starts(rate.window_seconds) <= rate.limit for rate in strict):
+        return slowest
+    with_room_for_burst = (Rate(rate.limit - burst + 1, rate.window_seconds, burst) for rate in strict)
+    return min(slowest, *with_room_for_burst, key=_speed)
+
+
+def _speed(rate: Rate) -> tuple[Fraction, int]:
+    return Fraction(rate.limit, rate.window_seconds), rate.limit
 
 
 def overridden(in_effect: Limits, declared: Limits, recorded: Collection[LimitName]) -> tuple[LimitName, ...]:

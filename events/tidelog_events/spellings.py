@@ -6,11 +6,14 @@ Commands and events have one strict form (`instants`, `cronfields`). These funct
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
+from fractions import Fraction
+from math import ceil
 from typing import Final, overload
 
 from tidelog_events.bounds import MAX_TAG_CHARS
-from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds
+from tidelog_events.instants import MAX_SECONDS, SECOND, Instant, NotAnInstant, from_datetime, from_seconds
 from tidelog_events.jsontext import Json
+from tidelog_events.limits import Rate, with_strict_burst
 from tidelog_events.states import JobState
 
 _UNITS: Final = {
@@ -26,6 +29,7 @@ _UNITS: Final = {
     for name in names.split()
 }
 _NUMBER: Final = re.compile(r"\d+(\.\d+)?", re.ASCII)
+_WINDOWS: Final = {"d": 86_400 * SECOND, "h": 3_600 * SECOND, "min": 60 * SECOND, "s": SECOND}
 _PART: Final = re.compile(r"((?<!\d)\d++(?:\.\d++)?|\.\d++)\s*+([a-z]+)\s*", re.ASCII)
 _UNIT_ADVICE: Final = "such as 90min, 36h, 14d or 2w; m means minutes, so write months and years in days"
 _NOT_A_TIME: Final = "not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31"
@@ -130,24 +134,42 @@ def parse_time_or_duration(text: str, now: Instant, *, ago: bool = False) -> Ins
         raise
 
 
-def parse_rate(text: str) -> tuple[int, float]:
-    """The limit and the seconds of `100/min` or `100/5m`. Raises `ValueError`."""
-    number, _, window = map(str.strip, text.partition("/"))
-    if not number.isdecimal() or not window[-1:].isalpha():
-        raise ValueError("must be a rate such as 100/min or 20/10s")
-    return int(number), parse_duration(f"1{window}" if window[0].isalpha() else window)
-
-
 def rate_fields(text: object) -> dict[str, Json]:
-    """The fields of a `Rate` that is written as `100/min` or `100/min burst 10`. Raises `ValueError`."""
+    """The fields of a `Rate` such as `100/min`, `0.5/s` or `100/min burst 10`. Raises `ValueError`."""
     rate, has_burst, burst = str(text).partition(" burst ")
     try:
-        limit, window = parse_rate(rate.strip())
-        return {"limit": limit, "window_seconds": window, "burst": int(burst) if has_burst else limit}
-    except ValueError:
+        limit, window = _parse_rate(rate)
+        given_burst = int(burst) if has_burst else None
+    except ValueError, OverflowError:
         raise ValueError(
             f'is {text!r}; write for example "100/min", "20/10s" or "100/min burst 10"'
         ) from None
+    return with_strict_burst({"limit": limit, "window_seconds": window, "burst": given_burst})
+
+
+def _parse_rate(text: str) -> tuple[int, float]:
+    """The limit and the seconds of `100/min` or `100/5m`. A fraction becomes a whole number of jobs."""
+    digits, _, window = map(str.strip, text.partition("/"))
+    if not digits.replace(".", "", 1).isdecimal() or not window[-1:].isalpha():
+        raise ValueError(text)
+    number, seconds = Fraction(digits), parse_duration(f"1{window}" if window[0].isalpha() else window)
+    if number.is_integer():
+        return int(number), seconds
+    limit = max(int(number), 1)
+    return limit, ceil(round(seconds * SECOND) * limit / number) / SECOND
+
+
+def spell_rate(rate: Rate) -> str:
+    """A rate as people write it. `rate_fields` reads it back as exactly the same value."""
+    burst = "" if rate.is_strict else f" burst {rate.burst}"
+    return f"{rate.limit}/{_spell_window(rate.window_seconds)}{burst}"
+
+
+def _spell_window(microseconds: int) -> str:
+    for unit, length in _WINDOWS.items():
+        if not microseconds % length:
+            return unit if microseconds == length else f"{microseconds // length}{unit}"
+    return f"{microseconds / SECOND:f}".rstrip("0") + "s"
 
 
 def parse_state(text: str) -> JobState:

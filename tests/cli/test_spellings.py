@@ -32,6 +32,8 @@ def test_durations_times_and_states(running):
     assert listed("--since", "2127-01-31", "--state", "scheduled") == ["typed/late"]
     assert listed("--state", "dead-lettered") == []
     assert running.json("rate", "typed", "20/10s")["limit"] == 20
+    assert running.json("rate", "typed", "0.5/s burst 3")["limit"] == 1
+    assert "1/2s burst 3" in running.run("queues").stdout
 
 
 def test_a_payload_from_a_file_or_standard_input(running, tmp_path):

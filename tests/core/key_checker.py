@@ -39,6 +39,3 @@ class OwnControls:
 
     def has_weights(self, queue) -> bool:
         return any(event.weight != 1 for (name, _), event in self.values.items() if name == queue)
-
-    def has_rates(self, queue) -> bool:
-        return any(event.rate for (name, _), event in self.values.items() if name == queue)

@@ -58,6 +58,55 @@ def test_other_commands_are_not_held(command: WireObject) -> None:
     assert Backlog().do(0.1, command).not_before is None
 
 
+def of_key(kind: str, key: str, **fields: object) -> WireObject:
+    return {"type": kind, "queue": "q", "concurrency_key": key, **fields}
+
+
+def backlog_with_keys() -> Backlog:
+    """The key `running` has a job with a slot, and the key `extra` has an extra job."""
+    backlog = Backlog()
+    for key in ("running", "extra"):
+        backlog.do(0, enqueue(f"q/{key}", concurrency_key=key, priority=4))
+    backlog.claim(0.25, "v")
+    return backlog
+
+
+@pytest.mark.parametrize(
+    "command", [of_key("set_key", "extra", limit=1), of_key("pause_key", "extra")], ids=str
+)
+def test_a_change_of_a_key_is_held_for_its_extra_jobs_and_a_later_repeat_is_not(command: WireObject) -> None:
+    backlog = backlog_with_keys()
+    assert backlog.do(0.3, command).not_before == at(0.75)
+    backlog.claim(0.6, "u")
+    assert backlog.do(0.75, command).not_before is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        of_key("set_key", "extra", limit=None, rate=None, weight=None),
+        of_key("set_key", "running", limit=1),
+        of_key("pause_key", "running"),
+        of_key("resume_key", "extra"),
+        *({**each, "limit": None} for each in RESTRICTIONS if "limit" in each),
+        {"type": "set_fairness", "queue": "q", "fair": False},
+        {"type": "reset_limits", "queue": "q"},
+        {"type": "declare_limits", "queues": {"q": {}}},
+    ],
+    ids=str,
+)
+def test_a_command_that_restricts_no_extra_job_is_not_held(command: WireObject) -> None:
+    assert backlog_with_keys().do(0.3, command).not_before is None
+
+
+@pytest.mark.parametrize("command", RESTRICTIONS, ids=lambda command: command["type"])
+def test_a_repeated_pause_or_limit_is_not_held_again(command: WireObject) -> None:
+    backlog = Backlog()
+    backlog.do(0.1, command)
+    backlog.claim(0.4, "v")
+    assert backlog.do(0.5, command).not_before is None
+
+
 def test_a_pause_is_held_for_a_job_that_has_just_got_its_slot_but_not_after_its_end() -> None:
     backlog = Backlog()
     backlog.do(0.1, report("w", success("q/0"), success("q/1")))

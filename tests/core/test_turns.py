@@ -41,6 +41,7 @@ def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
     for fields in ({"type": "set_fairness", "fair": True}, {"type": "set_key_rate_limit", "limit": 1}):
         decide(partition.state, parse_command({**fields, "queue": "q"}), Instant(0), ())
     few = run_a_job_of_each(partition, 5, Instant(0))
+    fire_timers(partition.state, Instant(SECOND))  # both runs begin without buckets
     assert run_a_job_of_each(partition, 500, Instant(SECOND)) <= few + 10
 
     partition.commit()

@@ -152,6 +152,26 @@ def test_queues_are_changed_by_the_fields_that_they_show(api: httpx.Client) -> N
     assert queue["paused_by"] == "bot (api)"
 
 
+@pytest.mark.parametrize(
+    ("body", "stored"),
+    [
+        ({"rate": "100/min"}, [100, 60, 7]),
+        ({"rate_limit": 100, "rate_window": 60}, [100, 60, 7]),
+        ({"rate": "0.5/s"}, [1, 2, 1]),
+        ({"rate": "100/min burst 10"}, [100, 60, 10]),
+        ({"rate": None, "paused": True}, [None, None, None]),
+    ],
+    ids=str,
+)
+def test_a_rate_has_the_spelling_of_the_code(api: httpx.Client, body: dict, stored: list) -> None:
+    done = api.patch("/api/v1/queues/spelt", json=body)
+    position = {"Tidelog-Position": done.headers["tidelog-position"]}
+    queue = api.get("/api/v1/queues/spelt", headers=position).json()
+    assert [queue[name] for name in ("rate_limit", "rate_window", "rate_burst")] == stored
+    for wrong in ({"rate": "100"}, {"key_rate": "0/s"}, {"rate": "1/s", "rate_limit": 1}):
+        assert api.patch("/api/v1/queues/spelt", json=wrong).status_code == 422
+
+
 def test_schedules_are_put_triggered_once_and_removed(api: httpx.Client) -> None:
     address = "/api/v1/schedules/api/nightly"
     put = api.put(address, json={"cron": "0 3 * * *", "wire_name": "greet", "payload": {"name": "x"}})

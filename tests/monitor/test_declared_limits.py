@@ -3,6 +3,8 @@
 import re
 import shlex
 
+from markupsafe import escape
+
 APP = """
 from tidelog import App
 
@@ -50,7 +52,7 @@ def test_an_override_is_shown_with_the_command_that_ends_it(site):
 
     for name in shown["overrides"]:
         command = rows[name][2]
-        assert f"<code>{command}</code>" in page
+        assert f"<code>{escape(command)}</code>" in page
         done = installation.run(*shlex.split(command)[1:])
         assert (done.exit_code, "so it is no override" in done.stderr) == (0, name != "rate")
     assert rows_of_limits(installation) == declared

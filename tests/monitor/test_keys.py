@@ -24,11 +24,15 @@ def test_the_api_changes_and_lists_a_key(site: Site) -> None:
         for _ in range(3):
             api.post("/api/v1/jobs", json={"wire_name": "w", "queue": "api-keys", "concurrency_key": KEY})
         rate = {"limit": 5, "window_seconds": 1, "burst": 5}
+        assert change("/queues/api-keys/keys", rate="0.5/s").status_code == 200
+        [key] = api.get("/api/v1/queues/api-keys/keys").json()["keys"]
+        assert key["rate"] == {"limit": 1, "window_seconds": 2, "burst": 1}
         assert change("/queues/api-keys/keys", limit=2, rate=rate).status_code == 200
         assert api.get("/api/v1/queues/api-keys/load").json()["demand"] == 2
         for body in (
             {},
             {"limit": 0},
+            {"rate": "5"},
             {"weight": 0, "paused": True},
             {"limit": 9, "paused": True, "pause_seconds": 0},
         ):
@@ -105,6 +109,6 @@ def test_the_page_of_a_queue_lists_keys_and_changes_one(site: Site, tab: Page) -
 
     tab.goto("/audit?action=set_key")
     newest = tab.locator("[data-rows=changes] tbody tr").first
-    expect(newest).to_contain_text("weight 3 to limit none, rate 100 in 1 min, burst 10, weight 2")
+    expect(newest).to_contain_text("weight 3 to limit none, rate 100/min burst 10, weight 2")
     newest.get_by_role("link", name=KEY).click()
     expect(card.get_by_label("Weight")).to_have_value("2")

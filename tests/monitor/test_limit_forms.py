@@ -32,9 +32,11 @@ def test_a_limit_is_stored_as_typed_or_refused_with_the_cause(site: Site, tab: P
     site.run("queues")  # waits for the tables
     tab.goto("/queues/typed")
     for text, shown, rate in (
-        ("100/min", "100/min", [100, 60, 100]),
-        ("20/10s", "20/10s", [20, 10, 20]),
-        ("3 / .5s", "3/0.5s", [3, 0.5, 3]),
+        ("100/min", "100/min", [100, 60, 7]),
+        ("20/10s", "20/10s", [20, 10, 7]),
+        ("0.5/s", "1/2s", [1, 2, 1]),
+        ("5/s burst 5", "5/s burst 5", [5, 1, 5]),
+        ("3 / .5s", "3/0.5s", [3, 0.5, 2]),
         ("1/1234567s", "1/1234567s", [1, 1_234_567, 1]),
         ("9/30d --burst 2", "9/30d burst 2", [9, 2_592_000, 2]),
         ("None", "none", [None, None, None]),
@@ -68,7 +70,7 @@ def test_a_form_changes_only_what_the_user_changed(site: Site, tab: Page) -> Non
     tab.goto("/queues/bursts")
     assert send(tab, "Rate") == "Rate: 600/min burst 5, as before."
     expect(tab.locator(".changes li")).to_have_count(1)
-    type_over(tab, "Rate", "300/min")
+    type_over(tab, "Rate", "300/min burst 5")
     assert send(tab, "Rate") == "Rate: changed from 600/min burst 5 to 300/min burst 5."
 
     type_over(tab, "Rate", "200/min")

@@ -35,6 +35,17 @@ SUBJECTS = {
             "tests/handler/job_types/test_debounce.py",
         ),
     ),
+    "rates": Subject(
+        (
+            *(f"services/tidelog/core/state/{name}.py" for name in ("keys", "limits", "starts")),
+            "events/tidelog_events/limits.py",
+        ),
+        (
+            *(f"tests/core/test_{name}.py" for name in ("rates", "cases", "turns", "declared_limits")),
+            "tests/testing/test_key_controls.py",
+            "tests/metrics/test_engine.py",
+        ),
+    ),
     "engine": Subject(("services/tidelog/roles/engine/**/*.py",)),
     "worker": Subject(("services/tidelog/roles/worker/**/*.py",)),
     "client": Subject(("services/tidelog/client/**/*.py",)),

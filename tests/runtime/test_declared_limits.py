@@ -69,16 +69,16 @@ async def test_limits_hold_from_the_first_job_and_restarts_change_nothing(site, 
     async with site.engine():
         await enqueue_mails(site, 5)
     async with AsyncExitStack() as later:
-        async with worker(site, queues, rate="2/d"):
+        async with worker(site, queues, rate="3/d"):
             await later.enter_async_context(site.engine())
             await until(lambda: site.ran.count("mail") >= 2, BOUND)
             await run_other_job(site)
         before = await mail_row(site)
-        assert (before["rate_limit"], await leased_mails(site)) == (2, 2)
+        assert (before["rate_limit"], await leased_mails(site)) == (3, 2)
         for _ in range(2):
-            async with worker(site, queues, rate="2/d"):
+            async with worker(site, queues, rate="3/d"):
                 await run_other_job(site)
-    async with site.engine(), worker(site, queues, rate="2/d"):
+    async with site.engine(), worker(site, queues, rate="3/d"):
         await run_other_job(site)
     assert (await mail_row(site), await leased_mails(site)) == (before, 2)
 

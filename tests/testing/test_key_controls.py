@@ -155,7 +155,7 @@ async def test_a_rate_of_its_own_replaces_that_of_the_queue_and_no_repeat_refill
         await h.set_key("default", "paying", rate="6/min burst 3")
         await h.set_key("default", "paying", limit=4)
         await h.advance(10)
-    assert starts() == {"free": 2 + 2, "paying": 3 + 6}
+    assert starts() == {"free": 1 + 2, "paying": 3 + 6}
     assert len([event for event in h.transitions() if event.TYPE == "key_set"]) == 2
     await h.set_rate_limit("default", None, per_key=True)
     await h.set_key("default", "paying", rate="1/min burst 10")

@@ -1,4 +1,4 @@
-"""Checks that order keys, deadlines, limits for keys and pauses hold at each event."""
+"""Checks that order keys, deadlines, rates, limits for keys and pauses hold at each event."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -6,6 +6,7 @@ from fractions import Fraction
 
 from msgspec.structs import replace
 from tests.core.key_checker import OwnControls
+from tests.torture.rates import Windows
 from tests.torture.undos import begins_undos
 
 from tidelog_events.causes import is_dropped
@@ -51,6 +52,7 @@ class Limits:
         self._rates: dict[QueueName, KeyRateLimitSet] = {}
         self._full_at: dict[Key, Fraction] = {}
         self._own = OwnControls()
+        self._windows = Windows()
         self._paused: dict[QueueName, Instant | None] = {}
 
     def check(self, event: Transition) -> Iterator[str]:
@@ -79,6 +81,7 @@ class Limits:
                 yield from self._check_setting(event)
 
     def _check_setting(self, event: Transition) -> Iterator[str]:
+        self._windows.see_setting(event)
         match event:
             case KeyLimitSet():
                 self._key_limits[event.queue] = event.limit
@@ -124,6 +127,7 @@ class Limits:
                 yield f"{job_id} started in a paused queue"
             if job.order_key is not None and self._lines.get((job.queue, job.order_key), [])[:1] != [job_id]:
                 yield f"{job_id} started before an earlier job of its key had ended"
+            yield from self._windows.check(event, job.concurrency_key)
             if job.concurrency_key is not None:
                 yield from self._check_key(job, event)
         elif job_id in self._running and event.state is not JobState.LEASED:

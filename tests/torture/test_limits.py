@@ -13,6 +13,7 @@ def correct_run():
     for at, command in (
         (0, {"type": "set_key_limit", "queue": "q", "limit": 2}),
         (0, {"type": "set_key_rate_limit", "queue": "q", "limit": 1, "window_seconds": 1, "burst": 2}),
+        (0, {"type": "set_rate_limit", "queue": "q", "limit": 4, "window_seconds": 1, "burst": 3}),
         (0, pause("q", duration_seconds=1)),
         (0, enqueue("q/first", order_key="a", expires_in=2)),
         (0, enqueue("q/second", order_key="a")),
@@ -42,6 +43,8 @@ def problems_in(events):
         ("cancelled", {"at": time_of(0)}, "q/dropped was dropped before its deadline"),
         ("key_limit_set", {"limit": 1}, "q/1 started above the limit of its key"),
         ("key_rate_limit_set", {"burst": 1}, "q/1 started above the rate of its key"),
+        ("key_rate_limit_set", {"burst": 1}, "q/1 started although the window of its key was full"),
+        ("rate_limit_set", {"limit": 2, "burst": 1}, "q/1 started although the window of its queue was full"),
     ],
 )
 def test_each_broken_rule_is_found(kind, change, problem):

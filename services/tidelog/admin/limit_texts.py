@@ -1,15 +1,15 @@
 """Describes the limits of a queue and their origins, for `tidelog queues` and the dashboard."""
 
+import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.instants import SECOND
 from tidelog_events.limits import LimitName, LimitValue, Rate
+from tidelog_events.spellings import spell_rate
 
 if TYPE_CHECKING:
     from tidelog_events.key_controls import KeyControls
     from tidelog_projections.tables.fold import QueueRow
 
-_WINDOWS: Final = {"d": 86_400 * SECOND, "h": 3_600 * SECOND, "min": 60 * SECOND, "s": SECOND}
 _COMMANDS: Final = {
     LimitName.LIMIT: "limit {queue} {value}",
     LimitName.KEY_LIMIT: "limit {queue} {value} --per-key",
@@ -39,7 +39,7 @@ def limit_texts(queue: QueueRow) -> list[LimitText]:
     for name in LimitName:
         value = spelled(declared.value_of(name))
         if name in overrides:
-            command = _COMMANDS[name].format(queue=queue.queue, value=value.replace(" burst ", " --burst "))
+            command = _COMMANDS[name].format(queue=queue.queue, value=shlex.quote(value))
             texts.append(LimitText(name, spelled(in_effect.value_of(name)), value, f"tidelog {command}"))
         elif declared.value_of(name):
             texts.append(LimitText(name, value, value, None))
@@ -66,14 +66,6 @@ def spelled(value: LimitValue) -> str:
         case bool():
             return "on" if value else "off"
         case Rate():
-            burst = "" if value.burst == value.limit else f" burst {value.burst}"
-            return f"{value.limit}/{_window(value.window_seconds)}{burst}"
+            return spell_rate(value)
         case _:
             return str(value)
-
-
-def _window(microseconds: int) -> str:
-    for unit, length in _WINDOWS.items():
-        if not microseconds % length:
-            return unit if microseconds == length else f"{microseconds // length}{unit}"
-    return f"{microseconds / SECOND:f}".rstrip("0") + "s"

@@ -39,7 +39,7 @@ async def keys(
         str | None, typer.Option(metavar="N/min|none", help="How many of its jobs may start.")
     ] = None,
     burst: Annotated[
-        int | None, typer.Option(metavar="N", help="How many may start at once. Default: the rate's number.")
+        int | None, typer.Option(metavar="N", help="The same as `burst N` after the rate.")
     ] = None,
     weight: Annotated[
         str | None, typer.Option(metavar="N|none", help="Its share of the queue. Others have 1.")

@@ -20,10 +20,11 @@ from tidelog.cli.options import (
 from tidelog.runtime.connections import open_client
 from tidelog.util.formatting import seconds
 from tidelog_events.errors import TidelogError
+from tidelog_events.fields import InvalidValue, read_fields
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import SECOND, from_seconds
+from tidelog_events.instants import SECOND
 from tidelog_events.limits import LimitName, LimitValue, Rate
-from tidelog_events.spellings import parse_rate
+from tidelog_events.spellings import rate_fields, spell_rate
 
 if TYPE_CHECKING:
     from tidelog.admin.views import QueueView
@@ -201,11 +202,17 @@ async def limit(
     await check_queue(settings, queue)
 
 
-def _parse_rate(text: str) -> tuple[int, float]:
-    """The limit and the seconds of `100/min` or `100/5m`."""
-    with suppress(ValueError):
-        return parse_rate(text)
-    raise UsageError(f"The rate is {text!r}; write for example 100/min, 20/10s, or none.")
+def _parse_rate(text: str, burst: int | None) -> Rate | None:
+    """The rate of `100/min`, `100/min burst 10` or `none`."""
+    if text.lower() == "none":
+        return None
+    text = text if burst is None else f"{text} burst {burst}"
+    try:
+        return read_fields(Rate, rate_fields(text))
+    except InvalidValue as error:
+        raise UsageError(f"The rate is {text!r}; {error.path.removeprefix('.')} {error.message}.") from None
+    except ValueError:
+        raise UsageError(f"The rate is {text!r}; write for example 100/min, 20/10s, or none.") from None
 
 
 async def rate(
@@ -218,7 +225,7 @@ async def rate(
     ],
     actor: ActorOption,
     burst: Annotated[
-        int | None, typer.Option(metavar="N", help="How many jobs may start at once. Default: the limit.")
+        int | None, typer.Option(metavar="N", help="The same as `burst N` after the rate.")
     ] = None,
     per_key: PerKeyOption = False,
     timeout: TimeoutOption = 10.0,
@@ -228,14 +235,13 @@ async def rate(
 
     Any value but the declared one is an override, which outlasts deploys.
     """
-    limit, per = (None, 1.0) if maximum.lower() == "none" else _parse_rate(maximum)
+    value = _parse_rate(maximum, burst)
     settings = read_settings()
     async with open_client(settings) as client:
         await client.set_rate_limit(
-            queue, limit, per=per, burst=burst, per_key=per_key, actor=actor, timeout=timeout
+            queue, None if value is None else spell_rate(value), per_key=per_key, actor=actor, timeout=timeout
         )
-    print_result("Ok", {"queue": queue, "limit": limit}, as_json=as_json)
-    value = None if limit is None else Rate(limit, from_seconds(per), burst or limit)
+    print_result("Ok", {"queue": queue, "limit": value and value.limit}, as_json=as_json)
     await _say_if_declared(settings, queue, LimitName.KEY_RATE if per_key else LimitName.RATE, value)
     await check_queue(settings, queue)
 

@@ -21,6 +21,7 @@ SETTINGS = [{"limit": "2"}, {"key_limit": "1"}, {"rate": "10/20s"}, {"key_rate":
 SETTINGS += [
     {"key": "a", "key_limit": "1"},
     {"key": "b", "key_rate": "1/9s"},
+    {"rate": "0.5/s burst 3"},
     {"key": "a", "weight": 5, "fair": True},
 ]
 
@@ -130,11 +131,11 @@ def declare(second, name, limit):
 
 
 @pytest.mark.parametrize("name", ["rate", "key_rate"])
-def test_a_declared_change_of_a_rate_keeps_the_tokens_and_an_override_fills_them(name):
+def test_it_replays_the_changes_of_a_rate(name):
     override = {"type": f"set_{name}_limit", "limit": 12, "window_seconds": 60}
     controls = [declare(0, name, 10), declare(40, name, 9), (100, override)]
     recorded = history(3, 4, {}, 900, controls)
-    assert [event.keeps_tokens for event in recorded if "rate" in event.TYPE] == [True, True, False]
+    assert [event.keeps_tokens for event in recorded if "rate" in event.TYPE] == [True, True, True]
     predicted = answer(recorded, 4, 900, **{name: "30/min"})
     assert predicted.unchanged == predicted.recorded
     assert predicted.simulated == answer(history(3, 4, {name: "30/min"}, 900), 4, 900).recorded

@@ -101,7 +101,9 @@ class Story:
 
     def set_queue(self):
         pick = self.chance.choice
-        rate = {"limit": pick([1, 1, None]), "window_seconds": pick([3, 7]), "burst": pick([1, 2])}
+        # All rates gain a token in three seconds, so a change leaves none that is complete between two looks.
+        limit, window = pick([(1, 3), (3, 9)])
+        rate = {"limit": pick([limit, limit, None]), "window_seconds": window, "burst": pick([1, 2])}
         commands = [
             playing.pause(QUEUE, actor=pick(["ann", "bob"]), duration_seconds=pick([None, 4, 9])),
             *[playing.resume(QUEUE)] * 2,

@@ -317,9 +317,9 @@ CASES = {
     "key-limit": Case(
         limited("limit Q 1 --per-key", concurrency_key="k"), "allows 1", ["limit Q N --per-key"]
     ),
-    "rate": Case(limited("rate Q 1/h"), "starts at most", ["rate Q N/min"]),
+    "rate": Case(limited("rate Q 1/h"), "has a rate of 1/h", ["rate Q N/min"]),
     "key-rate": Case(
-        limited("rate Q 1/h --per-key", concurrency_key="k"), "starts at most", ["rate Q N/min --per-key"]
+        limited("rate Q 1/h --per-key", concurrency_key="k"), "has a rate of 1/h", ["rate Q N/min --per-key"]
     ),
     "paused-key": Case(
         lambda q: (q.run("keys Q --key k --pause"), q.enqueue("ok", concurrency_key="k")),

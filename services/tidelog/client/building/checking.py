@@ -23,6 +23,7 @@ from tidelog_events.identity import (
 from tidelog_events.instants import Instant, NotAnInstant, from_datetime
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import Invalid, parse_command
+from tidelog_events.spellings import rate_fields
 from tidelog_events.wire import Tags
 
 _SCHEDULE_ID: Final = re.compile(JOB_ID_PATTERN, re.ASCII)
@@ -39,6 +40,14 @@ def check_command(cls: type[CommandT], **fields: Json) -> CommandT:
     if not isinstance(command, cls):
         raise TypeError(f"a command of type {command.TYPE!r} is not a {cls.__name__}")
     return command
+
+
+def check_rate(name: str, text: object) -> dict[str, Json]:
+    """The fields of a rate such as `100/min`, which the argument `name` has. Raises `InvalidCommand`."""
+    try:
+        return rate_fields(text)
+    except ValueError as error:
+        raise InvalidCommand(name, f"{name} {error}") from None
 
 
 def check_job_id(text: str) -> JobId:

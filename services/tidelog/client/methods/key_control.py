@@ -4,15 +4,14 @@ from datetime import timedelta
 
 from msgspec import UNSET, UnsetType
 
-from tidelog.client.building.checking import check_command
+from tidelog.client.building.checking import check_command, check_rate
 from tidelog.client.errors import DEFAULT_TIMEOUT
-from tidelog.client.invalid import InvalidCommand
 from tidelog.client.methods.base import ClientBase
 from tidelog_events.commands import KeyPauseCommand, PauseKey, ResumeKey, SetKey
 from tidelog_events.identity import ALL_QUEUES
 from tidelog_events.jsontext import Json
 from tidelog_events.replies import Reply, Result, ResumeKeyReply
-from tidelog_events.spellings import in_seconds, rate_fields
+from tidelog_events.spellings import in_seconds
 
 
 class KeyMethods(ClientBase):
@@ -80,10 +79,7 @@ class KeyMethods(ClientBase):
         if not fields:
             raise TypeError("set_key needs a limit, a rate or a weight")
         if rate is not None and rate is not UNSET:
-            try:
-                fields["rate"] = rate_fields(rate)
-            except ValueError as error:
-                raise InvalidCommand("rate", f"rate {error}") from None
+            fields["rate"] = check_rate("rate", rate)
         command = check_command(SetKey, actor=actor, queue=queue, concurrency_key=key, **fields)
         await self._dispatcher.expect(command, f"set_key of {key} in {queue}", in_seconds(timeout), Result.OK)
 

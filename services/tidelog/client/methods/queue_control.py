@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-from tidelog.client.building.checking import check_command
-from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.building.checking import check_command, check_rate
+from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand
 from tidelog.client.methods.base import ClientBase
 from tidelog_events.commands import (
     Command,
@@ -17,6 +17,7 @@ from tidelog_events.commands import (
     SetRateLimit,
 )
 from tidelog_events.jsontext import Json
+from tidelog_events.limits import with_strict_burst
 from tidelog_events.replies import Result
 from tidelog_events.spellings import in_seconds
 
@@ -80,7 +81,7 @@ class QueueMethods(ClientBase):
     async def set_rate_limit(
         self,
         queue: str,
-        limit: int | None,
+        limit: str | int | None,
         *,
         per: float | timedelta = 1.0,
         burst: int | None = None,
@@ -89,23 +90,22 @@ class QueueMethods(ClientBase):
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
-        """Limit how many jobs of a queue start within `per` seconds. None removes the limit.
+        """Limit how many jobs of a queue start in a window of time.
 
-        `burst` is how many may start at once after a pause; by default the same as `limit`.
-        With `per_key`, this sets or removes a second limit, for the jobs of each `concurrency_key`.
+        Args:
+            queue: the queue.
+            limit: a rate as `App.queue` takes it, such as `"100/min"`. None removes the limit.
+            per, burst: the window in seconds and the burst, if `limit` is only the rate's number.
+            per_key: set or remove a second limit, for the jobs of each `concurrency_key`.
         """
-        per = in_seconds(per)
-        await self._set(
-            SetKeyRateLimit if per_key else SetRateLimit,
-            "rate limit",
-            queue,
-            actor,
-            command_id,
-            timeout,
-            limit=limit,
-            window_seconds=per,
-            burst=burst,
-        )
+        if not isinstance(limit, str):
+            rate = with_strict_burst({"limit": limit, "window_seconds": in_seconds(per), "burst": burst})
+        elif per == 1 and burst is None:
+            rate = check_rate("limit", limit)
+        else:
+            raise InvalidCommand("limit", f"limit is the whole rate {limit!r}, so leave out per and burst")
+        cls = SetKeyRateLimit if per_key else SetRateLimit
+        await self._set(cls, "rate limit", queue, actor, command_id, timeout, **rate)
 
     async def set_fairness(
         self,

@@ -47,7 +47,7 @@ class WhatIfMethods(ClientBase):
             queue: the queue.
             since, until: the period. It ends now by default.
             slots: how many of its jobs all workers together can run.
-            limit, rate, fair, key_limit, key_rate: as for `App.queue`, but a rate has no `burst`.
+            limit, rate, fair, key_limit, key_rate: as for `App.queue`.
             key: apply `key_limit`, `key_rate` and `weight` only to this concurrency key, as `set_key` would.
             weight: the key's share of the queue.
 

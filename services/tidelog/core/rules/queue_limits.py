@@ -131,7 +131,7 @@ def _apply(
     in_effect = decision.state.queue(queue).settings.limits
     for name in LimitName:
         if name not in overrides and in_effect.value_of(name) != declared.value_of(name):
-            _emit_limit(decision, queue, name, declared, actor, keeps_tokens=True)
+            _emit_limit(decision, queue, name, declared, actor)
     _record_origins(decision, queue, declared, overrides, actor)
 
 
@@ -162,7 +162,7 @@ def _override(decision: Decision, command: QueueCommand, name: LimitName, value:
     """Set a limit for an operator. A value on which the workers agree ends the override."""
     settings = decision.state.queue(command.queue).settings
     limits = replace(settings.limits, **{name.value: value})
-    _emit_limit(decision, command.queue, name, limits, command.actor, keeps_tokens=False)
+    _emit_limit(decision, command.queue, name, limits, command.actor)
     recorded = [each for each in settings.overrides if each is not name]
     if not _is_agreed(decision.state, settings, name):
         recorded.append(name)
@@ -172,15 +172,10 @@ def _override(decision: Decision, command: QueueCommand, name: LimitName, value:
 
 
 def _emit_limit(
-    decision: Decision,
-    queue: QueueName,
-    name: LimitName,
-    limits: Limits,
-    actor: str | None,
-    *,
-    keeps_tokens: bool,
+    decision: Decision, queue: QueueName, name: LimitName, limits: Limits, actor: str | None
 ) -> None:
     """Put one of these limits into effect."""
+    before = decision.state.queue(queue).settings.limits.value_of(name)
     fields: dict[str, Any] = {**decision.event_fields(), "actor": actor, "queue": queue}
     match name:
         case LimitName.LIMIT:
@@ -188,25 +183,25 @@ def _emit_limit(
         case LimitName.KEY_LIMIT:
             decision.emit(KeyLimitSet(**fields, limit=limits.key_limit))
         case LimitName.RATE:
-            decision.emit(RateLimitSet(**fields, **_rate_fields(limits.rate, keeps_tokens=keeps_tokens)))
+            decision.emit(RateLimitSet(**fields, **_rate_fields(limits.rate)))
         case LimitName.KEY_RATE:
-            rate = _rate_fields(limits.key_rate, keeps_tokens=keeps_tokens)
-            decision.emit(KeyRateLimitSet(**fields, **rate))
+            decision.emit(KeyRateLimitSet(**fields, **_rate_fields(limits.key_rate)))
         case LimitName.FAIR:
             decision.emit(FairnessSet(**fields, fair=limits.fair))
             return  # it holds no job back, and lets none go
     decision.wake_claims(queue)
-    await_extra_jobs(decision, queue)
+    if limits.value_of(name) not in (None, before):
+        await_extra_jobs(decision, queue)
 
 
-def _rate_fields(rate: Rate | None, *, keeps_tokens: bool) -> dict[str, Any]:
+def _rate_fields(rate: Rate | None) -> dict[str, Any]:
     if rate is None:
         return {"limit": None, "window_seconds": None, "burst": None}
     return {
         "limit": rate.limit,
         "window_seconds": rate.window_seconds,
         "burst": rate.burst,
-        "keeps_tokens": keeps_tokens,
+        "keeps_tokens": True,
     }
 
 

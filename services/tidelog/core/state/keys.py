@@ -1,19 +1,26 @@
 """What applies to each concurrency key: its own controls, or else the limits of its queue.
 
-A key takes memory only while it has controls of its own, or a token bucket that is not full.
+A key takes memory only while it has controls of its own, or has recently started a job under a rate.
 """
 
 from collections.abc import Iterable
 from operator import attrgetter
+from typing import Final
 
 from tidelog.core.state.entities import QueueSettings, Table
 from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.timers import Timers
+from tidelog_events.bounds import MAX_RATE
 from tidelog_events.identity import ALL_QUEUES, QueueName
-from tidelog_events.instants import Instant
+from tidelog_events.instants import Instant, Micros
 from tidelog_events.key_controls import KeyControls
 from tidelog_events.limits import Rate
 from tidelog_events.wire import Message
+
+NO_RATE: Final = Rate(MAX_RATE, Micros(1), MAX_RATE)
+"""The rate of a bucket whose limit was removed. It only keeps its starts, in case a rate is set again."""
+_WHOLE_QUEUE: Final = ""
+"""The key under which a queue keeps such a bucket of its own. No concurrency key is empty."""
 
 
 class KeyBucket(TokenBucket, tag_field="version", tag=1):
@@ -21,18 +28,12 @@ class KeyBucket(TokenBucket, tag_field="version", tag=1):
 
     name: str
 
-    @classmethod
-    def of(cls, name: str, rate: Rate, now: Instant) -> KeyBucket:
-        """A full bucket."""
-        limit, window, burst = rate.limit, rate.window_seconds, rate.burst
-        return cls(name=name, limit=limit, window=window, burst=burst, units=burst * window, at=now)
-
 
 class KeyBuckets(Table[str, KeyBucket]):
-    """The buckets that are not full, of all queues of a partition.
+    """The buckets that differ from new ones, of all queues of a partition.
 
     Attributes:
-        timers: when each bucket is full again.
+        timers: when each bucket is as good as new.
     """
 
     __slots__ = ("timers",)
@@ -45,23 +46,23 @@ class KeyBuckets(Table[str, KeyBucket]):
         """Store a new or changed bucket."""
         self[bucket.name] = bucket
         self.changed[bucket.name] = None
-        self.timers.set(bucket.name, bucket.full_at)
+        self.timers.set(bucket.name, bucket.unused_at)
 
-    def fill(self, name: str) -> None:
-        """Delete a bucket, so that its key has all its tokens."""
+    def forget(self, name: str) -> None:
+        """Delete a bucket."""
         del self[name]
         self.changed[name] = None
         self.timers.set(name, None)
 
-    def forget_full(self, now: Instant, limit: int) -> None:
-        """Delete some of the buckets that are full again."""
+    def forget_unused(self, now: Instant, limit: int) -> None:
+        """Delete some of the buckets that are as good as new."""
         for name in self.timers.take_due(now, limit):
-            self.fill(name)
+            self.forget(name)
 
     def reindex(self) -> None:
         """Set the timers after a takeover."""
         for name, bucket in self.items():
-            self.timers.set(name, bucket.full_at)
+            self.timers.set(name, bucket.unused_at)
 
 
 class KeyEntry(Message, tag_field="version", tag=1):
@@ -162,7 +163,7 @@ class QueueKeys:
         return None if usual is None else usual.rate
 
     def bucket(self, key: str) -> TokenBucket | None:
-        """The bucket of a key. None if it is full, or the key has no rate."""
+        """The bucket of a key. None if the key has started no job lately."""
         return self._buckets.get(f"{self._settings.name}/{key}")
 
     def next_token(self, key: str, now: Instant) -> Instant:
@@ -174,28 +175,45 @@ class QueueKeys:
         """Count a job that was granted, if its key has a rate."""
         name = f"{self._settings.name}/{key}"
         bucket = self._buckets.get(name)
+        if (rate := self.rate(key)) is None:
+            return
         if bucket is None:
-            if (rate := self.rate(key)) is None:
-                return
-            bucket = KeyBucket.of(name, rate, now)
+            bucket = KeyBucket.full(rate, now, name=name)
         bucket.take(now)
         self._buckets.put(bucket)
 
     def with_usual_buckets(self) -> list[str]:
-        """The keys that have used tokens of the queue's `key_rate`."""
+        """The keys that have a bucket, and no rate of their own."""
         prefix = f"{self._settings.name}/"
         keys = (name.removeprefix(prefix) for name in self._buckets if name.startswith(prefix))
-        return [key for key in keys if key not in self.own or self.own[key].rate is None]
+        usual = (key for key in keys if key not in self.own or self.own[key].rate is None)
+        return [key for key in usual if key != _WHOLE_QUEUE]
 
     def change_rates(self, keys: Iterable[str], now: Instant, *, keeps_tokens: bool) -> None:
         """Give the buckets of some keys the rates that apply now."""
         for key in keys:
-            name, rate = f"{self._settings.name}/{key}", self.rate(key)
-            if name not in self._buckets:
-                continue
-            if rate is None or not keeps_tokens:
-                self._buckets.fill(name)
-            else:
-                bucket = KeyBucket.of(name, rate, now)
-                bucket.keep_tokens(self._buckets[name])
+            name = f"{self._settings.name}/{key}"
+            if (previous := self._buckets.get(name)) is not None:
+                bucket = KeyBucket.full(self.rate(key) or NO_RATE, now, name=name)
+                succeed_for_key(bucket, previous, keeps_tokens=keeps_tokens)
                 self._buckets.put(bucket)
+
+    def change_queue_rate(self, rate: Rate | None, now: Instant, *, keeps_tokens: bool) -> None:
+        """Replace the bucket of the whole queue. While the queue has no rate, its starts are kept here."""
+        name, previous = f"{self._settings.name}/{_WHOLE_QUEUE}", self._settings.rate
+        bucket = self._settings.rate = None if rate is None else TokenBucket.full(rate, now)
+        if bucket is not None and previous is not None:
+            bucket.succeed(previous, keeps_tokens=keeps_tokens)
+        elif bucket is not None and name in self._buckets:
+            bucket.succeed(self._buckets[name], keeps_tokens=False)
+            self._buckets.forget(name)
+        elif previous is not None and previous.starts is not None:
+            kept = KeyBucket.full(NO_RATE, now, name=name)
+            kept.succeed(previous, keeps_tokens=False)
+            self._buckets.put(kept)
+
+
+def succeed_for_key(bucket: TokenBucket, previous: TokenBucket, *, keeps_tokens: bool) -> None:
+    """As `TokenBucket.succeed`, but a full bucket stays full, since an idle key has none to tell it by."""
+    is_full = previous.tokens(bucket.at) == previous.burst
+    bucket.succeed(previous, keeps_tokens=keeps_tokens and not is_full and bucket.rate != NO_RATE)

@@ -1,12 +1,20 @@
 """What the limits of a queue allow: an exact token bucket, and the demand (docs/how-to/queues.md)."""
 
+from typing import Any, Self
+
+import msgspec
+
+from tidelog.core.state.starts import RecentStarts
 from tidelog_events.instants import Instant, Micros
-from tidelog_events.limits import Rate
+from tidelog_events.limits import Rate, strict_burst
 from tidelog_events.wire import Message
 
 
-class TokenBucket(Message):
+class TokenBucket(Message, omit_defaults=True):
     """A token bucket in integers. A token is worth `window` units, and each microsecond adds `limit` units.
+
+    It refills while its burst is spent, so its tokens alone would let a window exceed `limit`. The bucket of
+    a strict rate therefore withholds them while the last window holds `limit` starts.
 
     Attributes:
         limit: the tokens per window.
@@ -14,6 +22,7 @@ class TokenBucket(Message):
         burst: the most tokens that it holds.
         units: what it held at `at`.
         at: when a token was last taken, or the limit was set.
+        starts: every bucket counts them, since its rate may become a strict one.
     """
 
     limit: int
@@ -21,42 +30,71 @@ class TokenBucket(Message):
     burst: int
     units: int
     at: Instant
+    starts: RecentStarts | None = msgspec.field(default=None, name="_starts")
 
     @classmethod
-    def full(cls, limit: int, window: Micros, burst: int, now: Instant) -> TokenBucket:
-        """A bucket for a new limit."""
-        return cls(limit=limit, window=window, burst=burst, units=burst * window, at=now)
+    def full(cls, rate: Rate, now: Instant, **fields: Any) -> Self:
+        """A bucket for a new limit. `fields` are those of a subclass."""
+        limit, window, burst = rate.limit, rate.window_seconds, rate.burst
+        return cls(limit=limit, window=window, burst=burst, units=burst * window, at=now, **fields)
 
     @property
     def rate(self) -> Rate:
         """The limit that it enforces."""
         return Rate(self.limit, self.window, self.burst)
 
-    def keep_tokens(self, previous: TokenBucket) -> None:
-        """Let a new bucket hold no more tokens than the one that it replaces."""
-        self.units = min(self.units, previous._units_at(self.at) * self.window // previous.window)
+    def succeed(self, previous: TokenBucket, *, keeps_tokens: bool) -> None:
+        """Let a new bucket count the starts of the one that it replaces, and perhaps hold no more tokens."""
+        self.starts = previous.starts and previous.starts.for_window(self.at, self.window)
+        if not keeps_tokens:
+            return
+        kept = previous._units_at(self.at)
+        if (
+            previous.rate != self.rate
+        ):  # or a change would release all the tokens that a full window withholds
+            kept = min(kept, (previous.tokens(self.at) + 1) * previous.window)
+        self.units = min(self.units, kept * self.window // previous.window)
 
     def _units_at(self, now: Instant) -> int:
         return min(self.units + (now - self.at) * self.limit, self.burst * self.window)
 
+    @property
+    def _is_strict(self) -> bool:
+        return self.burst == strict_burst(self.limit, self.window)
+
     def tokens(self, now: Instant) -> int:
         """How many jobs may be granted now."""
-        return self._units_at(now) // self.window
+        tokens = self._units_at(now) // self.window
+        if tokens > 0 and self.starts is not None and self._is_strict:
+            return min(tokens, max(self.limit - self.starts.count(now, self.window), 0))
+        return tokens
 
     def next_token(self, now: Instant) -> Instant:
         """When the next job may be granted."""
         missing = max(self.window - self._units_at(now), 0)
-        return Instant(now - (-missing // self.limit))
+        refilled = Instant(now - (-missing // self.limit))
+        if self.starts is not None and self._is_strict:
+            return self.starts.below(self.limit, refilled, self.window)
+        return refilled
 
     @property
     def full_at(self) -> Instant:
         """When it holds `burst` tokens again."""
         return Instant(self.at - (self.units - self.burst * self.window) // self.limit)
 
+    @property
+    def unused_at(self) -> Instant:
+        """From when on it does not differ from a new bucket."""
+        return self.full_at if self.starts is None else max(self.full_at, self.starts.forgotten_at)
+
     def take(self, now: Instant) -> None:
         """Take a token for a job that was granted."""
         self.units = self._units_at(now) - self.window
         self.at = now
+        if self.starts is None:
+            self.starts = RecentStarts.first(now, self.window)
+        else:
+            self.starts = self.starts.with_start(now, self.window)
 
 
 def demand(running: int, startable: int, *, paused: bool, limit: int | None, tokens: int | None) -> int:

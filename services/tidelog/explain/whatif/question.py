@@ -13,10 +13,10 @@ from tidelog_events.commands import (
 )
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import Instant, to_seconds
+from tidelog_events.instants import Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import Invalid, parse_command
-from tidelog_events.spellings import parse_rate
+from tidelog_events.spellings import rate_fields
 
 
 class BadQuestion(TidelogError):
@@ -100,12 +100,7 @@ def _key_change(
         if isinstance(change, SetKeyLimit):
             fields["limit"] = change.limit
         elif isinstance(change, SetKeyRateLimit):
-            window = to_seconds(change.window_seconds)
-            fields["rate"] = change.limit and {
-                "limit": change.limit,
-                "window_seconds": window,
-                "burst": change.limit,
-            }
+            fields["rate"] = None if change.limit is None else rate_fields(rate)
     command = parse_command({"type": SetKey.TYPE, "queue": queue, "concurrency_key": key, **fields})
     if isinstance(command, Invalid):
         raise BadQuestion(f"The key {key!r} cannot be changed so: {command.message}.")
@@ -116,7 +111,4 @@ def _key_change(
 def _fields(text: str, *, is_rate: bool) -> dict[str, Json]:
     if text.strip().lower() == "none":
         return {"limit": None}
-    if not is_rate:
-        return {"limit": int(text)}
-    limit, window = parse_rate(text.strip())
-    return {"limit": limit, "window_seconds": window}
+    return rate_fields(text) if is_rate else {"limit": int(text)}

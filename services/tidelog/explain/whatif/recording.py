@@ -32,7 +32,7 @@ Progress: TypeAlias = Callable[[str, int, int], None]
 
 RateChange: TypeAlias = events.RateLimitSet | events.KeyRateLimitSet
 Setting: TypeAlias = QueueCommand | RateChange
-"""A change of a rate that keeps the tokens stays an event, because the command would fill the buckets."""
+"""A change of a rate stays an event, because only that says whether it has filled the buckets."""
 
 _RECORDS_PER_ATTEMPT: Final = 40
 """Bounds how much is read of a partition that other queues or heartbeats fill."""
@@ -127,7 +127,7 @@ class Recorder:
         """Take the next event."""
         if self._recording.first is None:
             self._recording.first = event.sequence, event.at
-        if isinstance(event, RateChange) and event.keeps_tokens:
+        if isinstance(event, RateChange):
             self._recording.settings.append((event.at, event))
             self.size += 1
         elif isinstance(event, events.QueueEvent) and event.AUDIT is not None:

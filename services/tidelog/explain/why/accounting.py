@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from tidelog.core.evolve import bucket_after
+from tidelog.core.evolve import rate_of
+from tidelog.core.state.keys import NO_RATE, succeed_for_key
 from tidelog.core.state.limits import TokenBucket
 from tidelog.explain.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog.inspection.spans import was_running
@@ -175,8 +176,8 @@ class _Books:
         self._is_paused = queue.paused or (isinstance(first, events.QueueResumed) and first.automatic)
         self._paused_by = queue.paused_by
         self._limit, self._key_limit = queue.concurrency_limit, queue.key_limit
-        self._rate = _empty_bucket(queue.limits.rate, past.at)
-        self._key_rate = _empty_bucket(queue.limits.key_rate, past.at)
+        self._bucket = _empty_bucket(queue.limits.rate, past.at)
+        self._key_rate = queue.limits.key_rate
         self._key_pauses = {each.queue: each.paused_by for each in past.controls if each.paused}
         """Who has paused the job's key, in its queue or in all."""
         key_pauses = (each for each in span.events if isinstance(each, events.KeyPaused | events.KeyResumed))
@@ -185,7 +186,8 @@ class _Books:
             self._key_pauses.setdefault(queue.queue, None)
         own = next((each for each in past.controls if each.queue == queue.queue), None)
         self._own_limit = None if own is None else own.limit
-        self._own_rate = None if own is None else _empty_bucket(own.rate, past.at)
+        self._own_rate = None if own is None else own.rate
+        self._key_bucket = _empty_bucket(self._rate_of_key(), past.at)
         self._running: dict[JobId, list[int]] = {}
         """For each other job that runs, the size of each part in `_held` when it began."""
         self._running_with_key: set[JobId] = set()
@@ -277,10 +279,10 @@ class _Books:
         if blocker is not None:
             return *blocker, None
         for kind, subject, bucket in (
-            (TimeKind.KEY_RATE, self._key, self._own_rate or self._key_rate if self._key else None),
-            (TimeKind.RATE, None, self._rate),
+            (TimeKind.KEY_RATE, self._key, self._key_bucket),
+            (TimeKind.RATE, None, self._bucket),
         ):
-            if bucket is not None and not bucket.tokens(self._now):
+            if not bucket.tokens(self._now):
                 return kind, subject, bucket.next_token(self._now)
         return TimeKind.BEHIND_JOBS if self._running else TimeKind.NO_WORKER, None, None
 
@@ -338,9 +340,11 @@ class _Books:
             case events.KeyLimitSet():
                 self._key_limit = event.limit
             case events.RateLimitSet():
-                self._rate = bucket_after(event, self._rate)
+                self._change_queue_rate(event)
             case events.KeyRateLimitSet():
-                self._key_rate = bucket_after(event, self._key_rate)
+                self._key_rate = rate_of(event)
+                if self._own_rate is None:
+                    self._change_key_rate(event.at, keeps_tokens=event.keeps_tokens)
             case events.FairnessSet():
                 # Fairness only changes which other jobs run first, and their leases already show that.
                 pass
@@ -353,14 +357,21 @@ class _Books:
         if isinstance(event, events.KeyPaused):
             self._key_pauses[event.queue] = event.actor or event.worker_id
         elif isinstance(event, events.KeySet):
-            before, rate = self._own_rate or self._key_rate, event.rate
-            self._own_limit, self._own_rate = event.limit, None
-            if rate is not None:
-                self._own_rate = TokenBucket.full(rate.limit, rate.window_seconds, rate.burst, event.at)
-                if before is not None and before.full_at > event.at:
-                    self._own_rate.keep_tokens(before)
+            self._own_limit, self._own_rate = event.limit, event.rate
+            self._change_key_rate(event.at, keeps_tokens=True)
         else:
             self._key_pauses.pop(event.queue, None)
+
+    def _rate_of_key(self) -> Rate | None:
+        return None if self._key is None else self._own_rate or self._key_rate
+
+    def _change_queue_rate(self, event: events.RateLimitSet) -> None:
+        previous, self._bucket = self._bucket, TokenBucket.full(rate_of(event) or NO_RATE, event.at)
+        self._bucket.succeed(previous, keeps_tokens=event.keeps_tokens and previous.rate != NO_RATE)
+
+    def _change_key_rate(self, now: Instant, *, keeps_tokens: bool) -> None:
+        previous, self._key_bucket = self._key_bucket, TokenBucket.full(self._rate_of_key() or NO_RATE, now)
+        succeed_for_key(self._key_bucket, previous, keeps_tokens=keeps_tokens)
 
     def _begin_lease(self, job_id: JobId, *, has_key: bool | None) -> None:
         self._running[job_id] = [tally.microseconds for tally in self._held]
@@ -382,8 +393,8 @@ class _Books:
         self._running_with_key.discard(job_id)
 
     def _take_tokens(self, now: Instant, *, has_key: bool) -> None:
-        for bucket in (self._rate, self._own_rate or self._key_rate if has_key else None):
-            if bucket is not None:
+        for bucket in (self._bucket, self._key_bucket) if has_key else (self._bucket,):
+            if bucket.rate != NO_RATE:
                 bucket.take(now)
                 bucket.units = max(bucket.units, 0)  # the grant proves that there was a token
 
@@ -397,11 +408,11 @@ def _gate(job: JobRecord) -> tuple[TimeKind, str | None]:
     return (TimeKind.ORDER_KEY, job.order_key) if job.batch is None else (TimeKind.MEMBERS, None)
 
 
-def _empty_bucket(rate: Rate | None, at: Instant) -> TokenBucket | None:
+def _empty_bucket(rate: Rate | None, at: Instant) -> TokenBucket:
     """A bucket whose level is unknown. It becomes exact once it is full, or a grant empties the real one.
 
     Starting full would not do: under a backlog each token is taken at once, so it would stay full.
     """
     if rate is None:
-        return None
+        return TokenBucket.full(NO_RATE, at)
     return TokenBucket(limit=rate.limit, window=rate.window_seconds, burst=rate.burst, units=0, at=at)

@@ -7,6 +7,7 @@ from tidelog.util.formatting import by, optional, plural, until, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import ALL_QUEUES
 from tidelog_events.instants import to_seconds
+from tidelog_events.spellings import spell_rate
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -62,17 +63,15 @@ def key_limits(key: KeyLoad, queue: QueueRow, found: Collection[ReasonCode]) -> 
             window = to_seconds(own.rate.window_seconds)
             yield Reason(
                 ReasonCode.KEY_RATE_LIMITED,
-                f"The concurrency key {name!r} has its own rate of {plural(own.rate.limit, 'job')} in "
-                f"{window:g} s{_who(own)}. To change that: "
-                f"{suggest('keys', own.queue, key=key.key, rate='N/min')}.",
+                f"The concurrency key {name!r} has its own rate of {spell_rate(own.rate)}{_who(own)}. "
+                f"To change that: {suggest('keys', own.queue, key=key.key, rate='N/min')}.",
                 {**details, "limit": own.rate.limit, "window_seconds": window, **_setter(own)},
             )
-        else:
+        elif (rate := queue.limits.key_rate) is not None:
             yield Reason(
                 ReasonCode.KEY_RATE_LIMITED,
-                f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit or 0, 'job')} with the "
-                f"concurrency key {name!r} in {queue.key_rate_window:g} s. To change that: "
-                f"{suggest('rate', queue.queue, 'N/min', per_key=True)}.",
+                f"Queue {queue.queue} has a rate of {spell_rate(rate)} for the concurrency key {name!r}. "
+                f"To change that: {suggest('rate', queue.queue, 'N/min', per_key=True)}.",
                 {**details, "limit": queue.key_rate_limit, "window_seconds": queue.key_rate_window},
             )
 

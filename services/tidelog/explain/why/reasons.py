@@ -27,6 +27,7 @@ from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
+from tidelog_events.spellings import spell_rate
 from tidelog_events.states import JobState
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import OperationState
@@ -236,11 +237,11 @@ def _limited(snapshot: Evidence, queue: QueueRow, found: Sequence[ReasonCode]) -
         yield _limit_reached(snapshot, queue)
     if snapshot.diagnostics.key is not None:
         yield from key_limits(snapshot.diagnostics.key, queue, found)
-    if ReasonCode.RATE_LIMITED in found:
+    if ReasonCode.RATE_LIMITED in found and (rate := queue.limits.rate) is not None:
         yield Reason(
             ReasonCode.RATE_LIMITED,
-            f"Queue {queue.queue} starts at most {plural(queue.rate_limit or 0, 'job')} in "
-            f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
+            f"Queue {queue.queue} has a rate of {spell_rate(rate)}. "
+            f"To change that: {suggest('rate', queue.queue, 'N/min')}.",
             {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
         )
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 from fastapi import Query, Request
 from starlette.responses import Response
 
-from tidelog.client.building.checking import check_command, check_data_key
+from tidelog.client.building.checking import check_command, check_data_key, check_rate
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import MAX_ATOMIC_JOBS, BatchTooLarge, CommandRefused, Duplicate, InvalidCommand
 from tidelog.client.rerun import MAX_GENERATION
@@ -38,12 +38,13 @@ from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.limits import MAX_BODY_BYTES
 from tidelog_events import commands
-from tidelog_events.bounds import MAX_DATA_KEY_CHARS
+from tidelog_events.bounds import MAX_DATA_KEY_CHARS, MAX_RATE
 from tidelog_events.codec import REPLIES
 from tidelog_events.commands import Command, Enqueue, PutSchedule, TriggerSchedule
 from tidelog_events.fields import declared_fields
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.jsontext import Json
+from tidelog_events.limits import with_strict_burst
 from tidelog_events.replies import EnqueueReply, Reply, Result
 from tidelog_events.states import CatchUp
 
@@ -324,10 +325,26 @@ _SETTINGS: Final[dict[type[Command], dict[str, str]]] = {
 
 The first field of a command is required if any of its other fields is given.
 """
+_RATES: Final = {"rate": commands.SetRateLimit, "key_rate": commands.SetKeyRateLimit}
+"""The fields of the body that have a whole rate, in place of its three numbers."""
+RATE_SCHEMA: Final = {
+    "type": ["string", "null"],
+    "description": "A rate such as `100/min`, as in `App.queue`.",
+}
+_BURST_SCHEMA: Final = {
+    "type": ["integer", "null"],
+    "minimum": 1,
+    "maximum": MAX_RATE,
+    "description": "Without a burst, no window holds more starts than the limit.",
+}
 _SCHEMAS: Final = {
-    name: field_schema(cls, field) if field else {"type": "boolean"}
-    for cls, fields in _SETTINGS.items()
-    for name, field in fields.items()
+    **{
+        name: field_schema(cls, field) if field else {"type": "boolean"}
+        for cls, fields in _SETTINGS.items()
+        for name, field in fields.items()
+    },
+    **dict.fromkeys(_RATES, RATE_SCHEMA),
+    **dict.fromkeys(("rate_burst", "key_rate_burst"), _BURST_SCHEMA),
 }
 _NEEDS: Final = {name: [first] for first, *others in _SETTINGS.values() for name in others}
 
@@ -364,12 +381,12 @@ async def change_queue(queue: Queue, request: Request, access: Access = permitte
             raise InvalidCommand(needed, f"{needed} is required with {name}")
     if not isinstance(body.get("paused", True), bool):
         raise InvalidCommand("paused", "paused must be true or false")
+    body = _with_rates_as_numbers(body)
     changes: list[tuple[type[Command], dict[str, Json]]] = []
     for cls, names in _SETTINGS.items():
         if not names.keys().isdisjoint(body):
-            changes.append(
-                (cls, {field: body[name] for name, field in names.items() if field and name in body})
-            )
+            given = {field: body[name] for name, field in names.items() if field and name in body}
+            changes.append((cls, with_strict_burst(given) if cls in _RATES.values() else given))
     if body.get("paused") is False:
         if body.get("pause_seconds") is not None:
             raise InvalidCommand("pause_seconds", "pause_seconds needs paused to be true")
@@ -381,6 +398,19 @@ async def change_queue(queue: Queue, request: Request, access: Access = permitte
         for cls, fields in changes
     ]
     return reply_response(replies[-1])
+
+
+def _with_rates_as_numbers(body: dict[str, Json]) -> dict[str, Json]:
+    """A body in which the three numbers of each rate replace its text. Raises `InvalidCommand`."""
+    numbers = dict(body)
+    for name, cls in _RATES.items():
+        if name not in body:
+            continue
+        if twice := sorted(_SETTINGS[cls].keys() & body.keys()):
+            raise InvalidCommand(name, f"{name} is the whole rate, so leave out {' and '.join(twice)}")
+        rate = {"limit": None} if body[name] is None else check_rate(name, body[name])
+        numbers |= {part: rate[field] for part, field in _SETTINGS[cls].items() if field in rate}
+    return numbers
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,11 @@ from fastapi import Query, Request
 from starlette.responses import Response
 
 from tidelog.admin.views import KeyView
-from tidelog.client.building.checking import check_command, check_queue
+from tidelog.client.building.checking import check_command, check_queue, check_rate
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.freshness import Writes
 from tidelog.monitor.api.bodies import json_body
-from tidelog.monitor.api.commands import positions
+from tidelog.monitor.api.commands import RATE_SCHEMA, positions
 from tidelog.monitor.api.common import (
     POSITION,
     V1,
@@ -40,7 +40,11 @@ if TYPE_CHECKING:
 _KEY: Final = Query(min_length=1, max_length=MAX_CONTROL_KEY_CHARS, description="A concurrency key.")
 _Limit: TypeAlias = Annotated[int, Query(ge=1, le=MAX_PAGE)]
 _PAUSE: Final = {"paused": {"type": "boolean"}, "pause_seconds": field_schema(PauseKey, "duration_seconds")}
-_VALUES: Final = {name: field_schema(SetKey, name) for name in ("limit", "rate", "weight")}
+_VALUES: Final = {
+    "limit": field_schema(SetKey, "limit"),
+    "rate": {"anyOf": [RATE_SCHEMA, field_schema(SetKey, "rate")]},
+    "weight": field_schema(SetKey, "weight"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +138,8 @@ async def _change(request: Request, access: Access, queue: str, key: str, known:
         raise InvalidCommand("pause_seconds", "pause_seconds needs paused to be true")
     changes: dict[type[KeyCommand], dict[str, Json]] = {}
     values: dict[str, Json] = {name: body[name] for name in _VALUES if name in body}
+    if isinstance(values.get("rate"), str):
+        values["rate"] = check_rate("rate", values["rate"])
     if values:
         changes[SetKey] = values
     if is_paused:

@@ -89,9 +89,7 @@ async def change_key(page: Page) -> Response:
     if name not in _LABELS:
         raise Problem(404, "A key has no such control.")
     label = f"{_LABELS[name]} of {key}"
-    value = read_limit(
-        LimitName.RATE if name == "rate" else LimitName.LIMIT, form.get("value", ""), "", label
-    )
+    value = read_limit(LimitName.RATE if name == "rate" else LimitName.LIMIT, form.get("value", ""), label)
 
     async def stored(projection: Projection) -> str:
         found = await projection.read(keys.controls_of, [(queue, key)])

@@ -43,28 +43,15 @@ _MAX_QUOTED: Final = 50
 
 
 class LimitField(NamedTuple):
-    """One limit, as its form shows it.
-
-    Attributes:
-        seen: the whole value. The form sends it back, so that `store` can notice a newer one.
-        value: the same, without the burst.
-        burst: empty if it equals the rate's limit. None unless this is a rate.
-    """
+    """One limit, as its form shows it. The form sends `seen` back, so that `store` notices a newer one."""
 
     name: LimitName
     seen: str
-    value: str
-    burst: str | None
 
 
 def limit_fields(limits: Limits) -> list[LimitField]:
     """The fields for the limits that are in effect."""
-    fields = []
-    for name in LimitName:
-        seen = spelled(limits.value_of(name))
-        value, _, burst = seen.partition(" burst ")
-        fields.append(LimitField(name, seen, value, burst if name in _RATES else None))
-    return fields
+    return [LimitField(name, spelled(limits.value_of(name))) for name in LimitName]
 
 
 @action("/queues/{queue}/limits/{name}", scope=Scope.QUEUES)
@@ -74,7 +61,7 @@ async def change_limit(page: Page) -> Response:
     if path["name"] not in LimitName:
         raise Problem(404, "There is no such limit.")
     queue, name = check_queue(path["queue"]), LimitName(path["name"])
-    value = read_limit(name, form.get("value", ""), form.get("burst", ""), LABELS[name])
+    value = read_limit(name, form.get("value", ""), LABELS[name])
 
     async def stored(projection: Projection) -> str:
         found = await projection.read(queues.loads, None, queue)
@@ -107,38 +94,32 @@ async def store(
         current = await stored(await connections.tables(Writes.NONE))
         if current != page.visit.form.get("seen"):
             raise Problem(409, f"Nothing was stored. {label} had been changed to {current} meanwhile.")
-        if current == new:  # the command would refill the tokens of a rate
+        if current == new:
             return page.back(f"{label}: {current}, as before.")
         notice = f"{label}: changed from {current} to {new}."
     reply = await execute(connections, page.visit.access, cls, fields)
     return page.back(notice, (reply.partition, reply.sequence))
 
 
-def read_limit(name: LimitName, text: str, burst: str, label: str) -> LimitValue:
+def read_limit(name: LimitName, text: str, label: str) -> LimitValue:
     """The value of a form's fields. Raises `Problem`."""
     try:
-        return read_fields(Limits, {name: _parse(name, text.strip(), burst.strip())}).value_of(name)
+        return read_fields(Limits, {name: _parse(name, text.strip())}).value_of(name)
     except InvalidValue as error:
         cause = f"the {error.path.rpartition('.')[2].replace('_', ' ')} {error.message}"
     except ValueError:
-        example = (
-            "100/min, 20/10s or none, with a whole number as the burst" if name in _RATES else "8 or none"
-        )
+        example = "100/min, 20/10s, 100/min burst 10 or none" if name in _RATES else "8 or none"
         cause = f"write for example {example}"
-    typed = f"{text} burst {burst}" if burst else text
-    raise Problem(422, f"Nothing was stored. {label} cannot be {typed[:_MAX_QUOTED]!r}: {cause}.")
+    raise Problem(422, f"Nothing was stored. {label} cannot be {text[:_MAX_QUOTED]!r}: {cause}.")
 
 
-def _parse(name: LimitName, text: str, burst: str) -> Json:
+def _parse(name: LimitName, text: str) -> Json:
     """A field of `Limits`. Raises `ValueError`."""
     if name is LimitName.FAIR:
         return {"on": True, "off": False}.get(text, text)
     if text.lower() == "none":
         return None
-    if name not in _RATES:
-        return int(text)
-    rate = text.replace(" --burst ", " burst ")
-    return rate_fields(f"{rate} burst {burst}" if burst and " burst " not in rate else rate)
+    return rate_fields(text.replace(" --burst ", " burst ")) if name in _RATES else int(text)
 
 
 def _command_fields(value: LimitValue) -> dict[str, Json]:

@@ -38,8 +38,10 @@ from tidelog.monitor.streams import EventStream
 from tidelog.util.clock import gather, wall_clock
 from tidelog.util.formatting import due_after_call, duration, plural, seconds, span
 from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
-from tidelog_events.instants import SECOND, format_instant
+from tidelog_events.instants import SECOND, format_instant, from_seconds
 from tidelog_events.jsontext import dumps, loads
+from tidelog_events.limits import Rate
+from tidelog_events.spellings import spell_rate
 from tidelog_events.states import TERMINAL_STATES
 from tidelog_postgres.errors import QueryTimeout
 from tidelog_projections.read import queues
@@ -97,9 +99,8 @@ def _limit(detail: bytes) -> str:
             return name
         case {"limit": int() | None as limit, "rate": rate, "weight": int(weight)}:
             return f"limit {limit or 'none'}, rate {_limit(dumps(rate)) if rate else 'none'}, weight {weight}"
-        case {"limit": int(limit), "window_seconds": int() | float() as window, **others}:
-            burst = "" if others.get("burst") in (None, limit) else f", burst {others['burst']}"
-            return f"{limit:,} in {seconds(window)}{burst}"
+        case {"limit": int(limit), "window_seconds": int() | float() as window, "burst": int(burst)}:
+            return spell_rate(Rate(limit, from_seconds(window), burst))
         case {"limit": int(limit)}:
             return f"{limit:,}"
         case _:
