@@ -182,8 +182,8 @@ async def test_every_field_of_a_job_is_a_parameter(outbox_dsn: str) -> None:
     )
     await connection.close()
     fields = {*Enqueue.__struct_fields__, *RetryPolicy.__struct_fields__}
-    # Only schedules set `schedule_id`, and nobody gets a reply.
-    others = {"job_id", "retry", "schedule_id", "reply_to", "provisional", "complete"}
+    # Only schedules set `schedule_id`, and nobody gets a reply. The last three travel in a header.
+    others = {"job_id", "retry", "schedule_id", "reply_to", "provisional", "complete", "unvalidated"}
     assert {*parameters} == fields - others | {"key", "prefix"}
 
 
