@@ -26,6 +26,7 @@ from tidelog.handler.context import catalog_of_running_job
 from tidelog.log.command_headers import DECLARED, Header, split_command
 from tidelog.values.codec import payload_reference
 from tidelog.values.reference import Reference
+from tidelog_events.bounds import MAX_PAYLOAD_BYTES
 from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.jsontext import Json, dumps, loads
 from tidelog_events.wire import decode, to_wire
@@ -42,6 +43,15 @@ _MAY_STORE: Final = (
     " AND has_table_privilege(oid, 'INSERT')"
 )
 _SET: Final = "set_config('tidelog.outbox', CAST({} AS text), true) AS setting"
+_ONLY_ASK: Final = f"""
+SELECT coalesce((
+    SELECT tidelog.enqueue(CAST({{}} AS text), prefix => CAST({{}} AS text)) FROM {_SET} WHERE EXISTS (
+        SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('tidelog')
+            AND proname = 'enqueue' AND 'without' = ANY(proargnames)
+    )
+), CAST(json_build_object() AS text))
+"""  # noqa: S608  values are parameters
+"""Returns the declarations of a wire name. The function of the last release would enqueue a job instead."""
 _TYPES: Final = {
     "payload": "json",
     "due_time": "timestamptz",
@@ -216,10 +226,15 @@ def _ask_and_write(
     has_final_id: bool,
 ) -> str | Awaitable[str]:
     """Write a job of another application. If the database knows its type, that takes a second statement."""
+    undeclared = job
+    if has_final_id and job.bare is not None:
+        undeclared = job.with_bare(job.bare._replace(provisional=()))
 
     def write_as_declared(answer: str) -> str | Awaitable[str]:
         fields: Any = loads(answer.encode())
         declarations = {owner: decode(JobTypeDeclaration, dumps(each)) for owner, each in fields.items()}
+        if not declarations:
+            return _write(connection, undeclared, _SqlCall(prefix), encryption)
         declared = as_declared_by(declarations, job, has_keys=encryption is not None, is_awaited=False)
         return _write(
             connection,
@@ -232,11 +247,20 @@ def _ask_and_write(
         answer = await asking
         return answer if answer == job.job_id else await cast("Awaitable[str]", write_as_declared(answer))
 
-    first = job.with_bare(job.bare._replace(provisional=())) if has_final_id and job.bare is not None else job
-    answer = _write(connection, first, _SqlCall(prefix, asks), encryption)
+    if (settings := _store_for(job, encryption)) is not None:  # a refusal would leave the payload there
+        arguments = {"wire_name": job.wire_name, "prefix": settings.prefix, "setting": '{"asks":{}}'}
+        answer = _fetch(connection, _ONLY_ASK, arguments)
+    else:
+        answer = _write(connection, undeclared, _SqlCall(prefix, asks), encryption)
     if not isinstance(answer, str):
         return finish(answer)
     return answer if answer == job.job_id else write_as_declared(answer)
+
+
+def _store_for(job: NewJob, encryption: Encryption | None) -> Settings | None:
+    """The settings of the store of large values, if a job's payload or its envelope may go there."""
+    may_grow_large = encryption is not None and len(job.command().payload) > MAX_PAYLOAD_BYTES // 2
+    return job.store_settings() if (job.needs_store or may_grow_large) and not recorders else None
 
 
 def _write(
@@ -439,7 +463,7 @@ def _statement(job: NewJob, call: _SqlCall) -> tuple[str, dict[str, str]]:
 
 
 def _setting(job: NewJob, asks: Json) -> str:
-    """An engine could only refuse a bare job whose payload it cannot read, so that counts as declared."""
+    """An engine cannot complete a job whose payload it cannot read, and no declaration was known for it."""
     headers: tuple[Header, ...] = (DECLARED,)
     if job.bare is not None and not job.is_encrypted and Reference.parse(job.command().payload) is None:
         _, headers = split_command(job.sent_command())

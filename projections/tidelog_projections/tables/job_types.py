@@ -45,6 +45,9 @@ DELETE FROM job_types WHERE ctid = ANY(ARRAY(SELECT place FROM {unnest(_KEY)}, L
 ) AS found))
 """
 _READ: Final = "SELECT wire_name, application, declaration FROM tidelog.job_types"
+_VERSION: Final = (
+    "SELECT concat(count(*), ' ', sum(hashtext(concat(tableoid, ctid, xmin)))) FROM tidelog.job_types"
+)
 _ORDER: Final = f"ORDER BY {names(_KEY)}"
 
 
@@ -67,3 +70,8 @@ async def job_types(connection: Connection, wire_name: str | None = None) -> lis
     else:
         rows = await connection.fetch(f"{_READ} WHERE wire_name = $1 {_ORDER}", storable(wire_name))
     return [DeclaredJobType(name, owner, decode(JobTypeDeclaration, text)) for name, owner, text in rows]
+
+
+async def job_types_version(connection: Connection) -> str:
+    """A string that changes whenever a row does. It is cheaper to read than the declarations."""
+    return str(await connection.fetchval(_VERSION))

@@ -8,7 +8,9 @@ from functools import partial
 
 from tidelog.client.sending.encoding import open_codec
 from tidelog.inspection.belonging import check_tables
+from tidelog.log.postgres.log import PostgresLog
 from tidelog.metrics.probes import Probe, log_responds, probed
+from tidelog.roles.projector.job_type_copies import keep_job_types_copied
 from tidelog.roles.projector.projector import Projector
 from tidelog.roles.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection  # noqa: TID251
@@ -40,7 +42,7 @@ async def open_projector(
         async with open_projection(settings, create=True) as projection, open_codec(None, settings) as codec:
             logger.info("Projector started. Log: %s. Postgres: %s.", log.address, projection.address)
             relays = [
-                Relay(log, settings.topics, address, create=address == settings.postgres)
+                Relay(log, settings.topics, address, create=address == settings.postgres, tables=projection)
                 for address in settings.outboxes
             ]
             projecting = Projector(
@@ -51,6 +53,10 @@ async def open_projector(
                 log_address=settings.log if is_postgres(settings.log) else None,
             )
             roles = [projecting.run, *(relay.run for relay in relays)]
+            if isinstance(log, PostgresLog):
+                roles.append(
+                    partial(keep_job_types_copied, projection, log.session, settings.topics.commands)
+                )
             if codec.large is not None:
                 from tidelog.admin.sweeper import Sweeper
 

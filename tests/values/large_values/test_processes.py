@@ -390,7 +390,7 @@ from unittest.mock import Mock
 from tidelog import App, outbox
 
 connection = Mock(["execute"])
-connection.execute.return_value.one.return_value = ["default/a"]
+connection.execute.return_value.one.return_value = ["{}"]  # the database knows no such job type
 before = len(os.listdir("/dev/fd"))
 for _ in range(30):
     outbox.enqueue(connection, "any", {"text": "x" * 100_000}, key="a", app=App())
@@ -421,7 +421,7 @@ atexit.register(lambda: print(len(ended)))  # before the import, so that it runs
 
 from tidelog import App, outbox
 connection = Mock(["execute"])
-connection.execute.return_value.one.return_value = ["default/a"]
+connection.execute.return_value.one.side_effect = [["default/a"], ["{}"]]  # an id, and no declarations
 outbox.enqueue(connection, "any", key="a", app=App())  # its imports would outlast the thread
 outbox.enqueue(connection, "any", {"text": "x" * 100_000}, key="a", app=App())
 """

@@ -118,6 +118,11 @@ class Outbox:
             raise
 
     @property
+    def session(self) -> Session:
+        """The connections to its database."""
+        return self._session
+
+    @property
     def address(self) -> str:
         """The address, without a password."""
         return self._log.address

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Final
 from tidelog.log.command_headers import Header
 from tidelog.log.port import LogMoved, NewRecord, join_commands
 from tidelog.log.postgres.outbox import HoldsLog, Outbox
+from tidelog.roles.projector.job_type_copies import keep_job_types_copied
 from tidelog.util.clock import Backoff
+from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import partition_of
 from tidelog_postgres.address import shown
@@ -20,6 +22,7 @@ from tidelog_postgres.address import shown
 if TYPE_CHECKING:
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
+    from tidelog_projections.projection import Projection
 
 _logger: Final = logging.getLogger("tidelog.projector.relay")
 
@@ -37,9 +40,19 @@ class Relay:
         topics: the names of the installation's topics.
         address: the database with the outbox.
         create: whether to create the outbox.
+        tables: where the job types are that it copies into the outbox.
     """
 
-    def __init__(self, log: Log, topics: Topics, address: str, *, create: bool = False) -> None:
+    def __init__(
+        self,
+        log: Log,
+        topics: Topics,
+        address: str,
+        *,
+        create: bool = False,
+        tables: Projection | None = None,
+    ) -> None:
+        self._tables = tables
         self._log = log
         self._topics = topics
         self._address = address
@@ -50,9 +63,10 @@ class Relay:
         """Run until `stop` is set. After an error it logs a warning and tries again."""
         while not stop.is_set():
             try:
-                async with await Outbox.open(
-                    self._address, self._topics.commands, create=self._create
-                ) as outbox:
+                async with (
+                    await Outbox.open(self._address, self._topics.commands, create=self._create) as outbox,
+                    meanwhile(self._copy_job_types(outbox, stop)),
+                ):
                     await self._forward(outbox, stop)
             except HoldsLog as error:
                 _logger.warning("%s", error)
@@ -65,6 +79,10 @@ class Relay:
                     self._backoff.log_level, "Jobs in an outbox are not forwarded; retrying: %s", error
                 )
                 await self._backoff.pause(stop)
+
+    async def _copy_job_types(self, outbox: Outbox, stop: asyncio.Event) -> None:
+        if self._tables is not None:
+            await keep_job_types_copied(self._tables, outbox.session, self._topics.commands, stop)
 
     async def _forward(self, outbox: Outbox, stop: asyncio.Event) -> None:
         topic = self._topics.commands

@@ -865,19 +865,29 @@ END $$;
 -- The schema of the projection. A database with only an outbox has nothing else in it.
 CREATE SCHEMA IF NOT EXISTS tidelog;
 
--- The declarations of a wire name, by application. NULL if none is known: the database may have no tables, or those
--- of another installation.
-CREATE OR REPLACE FUNCTION declarations_of(wire_name text) RETURNS jsonb
+-- JSON with another character in place of NUL, which makes every operator and the cast to jsonb fail. Only for checks.
+CREATE OR REPLACE FUNCTION without_nul(value json) RETURNS json LANGUAGE sql IMMUTABLE AS
+$$ SELECT pg_catalog.replace(value::text, E'\\u0000', E'\\u0001')::json $$;
+
+-- The declarations of a wire name, by application, or NULL. If the database has no tables, or may have those of another
+-- installation, they come from the copy that projectors keep.
+CREATE OR REPLACE FUNCTION declarations_of(wire_name text, prefix text) RETURNS json
 LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
+DECLARE
+    names CONSTANT text[] := ARRAY(SELECT t.name FROM topics t WHERE t.name LIKE '%.commands');
+    only_name CONSTANT text := CASE WHEN cardinality(names) = 1 THEN names[1] END;
 BEGIN
-    IF has_table_privilege(to_regclass('tidelog.job_types'), 'SELECT') IS NOT TRUE
-        OR (SELECT count(*) FROM topics t WHERE t.name LIKE '%.commands') <> 1
-    THEN
-        RETURN NULL;
+    IF only_name IS NOT NULL AND has_table_privilege(to_regclass('tidelog.job_types'), 'SELECT') THEN
+        RETURN (
+            SELECT json_object_agg(t.application, t.declaration) FROM (
+                SELECT DISTINCT ON (t.application) t.application, t.declaration FROM tidelog.job_types t
+                WHERE t.wire_name = declarations_of.wire_name ORDER BY t.application, t.partition DESC
+            ) t
+        );
     END IF;
     RETURN (
-        SELECT jsonb_object_agg(t.application, t.declaration::jsonb)
-        FROM tidelog.job_types t WHERE t.wire_name = declarations_of.wire_name
+        SELECT json_object_agg(c.application, c.declaration) FROM copied_job_types c
+        WHERE c.topic = coalesce(prefix || '.commands', only_name) AND c.wire_name = declarations_of.wire_name
     );
 END $$;
 
@@ -886,7 +896,8 @@ END $$;
 --
 -- Python's outbox applies declarations itself. It says so in the setting `tidelog.outbox`, since the function of the
 -- last release would refuse a parameter. That JSON has the record's `headers`, and perhaps what the outbox `asks` for.
--- If a declaration contains that object, nothing is enqueued, and the result is that of `declarations_of`.
+-- If a declaration contains that object, nothing is enqueued, and the result is that of `declarations_of`. Without
+-- `headers`, the outbox only asks, and always gets that result.
 --
 -- For a new field of jobs, add a parameter at the end of the list, its check, and its place in the command. If its
 -- type has no fixed size, also add it to the first `octet_length`.
@@ -930,7 +941,8 @@ DECLARE
     named_queue CONSTANT text := enqueue.queue;
     outbox CONSTANT jsonb := nullif(current_setting('tidelog.outbox', true), '')::jsonb;
     headers text := outbox ->> 'headers';
-    declarations jsonb;
+    declarations json;
+    comparable jsonb;
     candidates jsonb[];
     declared jsonb;
     provisional text[];
@@ -963,13 +975,14 @@ BEGIN
             problem := format('payload has %s bytes as compact JSON; at most 65536 are allowed', octet_length(body));
         END IF;
     END IF;
+    IF outbox IS NULL OR outbox ? 'asks' THEN
+        declarations := declarations_of(enqueue.wire_name, enqueue.prefix);
+        comparable := without_nul(declarations)::jsonb;
+    END IF;
     IF outbox IS NOT NULL THEN
         PERFORM set_config('tidelog.outbox', '', true);
-        IF outbox ? 'asks' THEN
-            declarations := declarations_of(enqueue.wire_name);
-            IF EXISTS (SELECT FROM jsonb_each(declarations) d WHERE d.value @> (outbox -> 'asks')) THEN
-                RETURN declarations::text;
-            END IF;
+        IF headers IS NULL OR EXISTS (SELECT FROM jsonb_each(comparable) d WHERE d.value @> (outbox -> 'asks')) THEN
+            RETURN declarations::text;
         END IF;
     ELSIF problem IS NULL AND (  -- up to release 0.12.0, Python's outbox is known only by the id that it draws
         command_id ~ '^[0-9a-f]{12}7[0-9a-f]{19}$' AND num_nulls(named_queue, enqueue.key) = 0
@@ -977,7 +990,7 @@ BEGIN
         -- As `declaration_for` in Python.
         SELECT coalesce(
             array_agg(DISTINCT d.value) FILTER (WHERE d.value ->> 'queue' = named_queue), array_agg(DISTINCT d.value)
-        ) INTO candidates FROM jsonb_each(declarations_of(enqueue.wire_name)) d;
+        ) INTO candidates FROM jsonb_each(comparable) d;
         declared := candidates[1];
         IF named_queue IS NULL AND declared IS NULL THEN
             provisional := '{queue}';
@@ -1023,7 +1036,7 @@ BEGIN
             format('mode is %L; it must be OnSuccess, OnAnyTerminal or OnFailure', mode)
         WHEN json_typeof(tags) <> 'array' THEN 'tags must be a JSON array: ["urgent", {"customer": "42"}]'
         WHEN EXISTS (
-            SELECT FROM json_array_elements(tags) tag
+            SELECT FROM json_array_elements(without_nul(tags)) tag
             WHERE CASE json_typeof(tag)
                 WHEN 'string' THEN length(tag #>> '{}') NOT BETWEEN 1 AND 200
                 WHEN 'object' THEN (
@@ -1035,7 +1048,7 @@ BEGIN
                 ELSE true
             END
         ) THEN 'each tag must be a string or an object with one pair of strings, of 1 to 200 characters'
-        WHEN (SELECT count(DISTINCT tag::jsonb) FROM json_array_elements(tags) tag) > 32 THEN
+        WHEN (SELECT count(DISTINCT tag::jsonb) FROM json_array_elements(without_nul(tags)) tag) > 32 THEN
             'there are more than 32 tags'
         WHEN max_attempts NOT BETWEEN 1 AND 1000 THEN
             format('max_attempts is %s; it must be 1 to 1000', max_attempts)
