@@ -77,6 +77,14 @@ class PublishRoster(Command):
         return ()
 
 
+class DescribeJobType(QueueCommand):
+    """Ask what the applications declare about a wire name. The partition of any `queue` can tell."""
+
+    TYPE = "describe_job_type"
+
+    wire_name: Annotated[str, text(1, bounds.MAX_WIRE_NAME_CHARS)]
+
+
 class ExpireWorker(Command):
     """End the parked claims of a worker whose process has died, and let its leases expire now.
 

@@ -365,6 +365,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "reset_limits",  # the audit has each limit that it changes
         "declare_handlers",
         "publish_roster",
+        "describe_job_type",
         "announce",
         "withdraw_claims",
     }

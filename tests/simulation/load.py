@@ -38,6 +38,7 @@ from tidelog_events.roster_commands import (
     DeclareHandlers,
     DeclareLimits,
     DeclareSchedules,
+    DescribeJobType,
     PublishRoster,
     RetireApplication,
 )
@@ -757,6 +758,7 @@ async def roll_out(actor):
     for worker in actor.rng.sample(workers, 2):  # the third one goes silent
         await announce(*worker, leaves=True)
     await insist(client.execute, PublishRoster())
+    await insist(client.execute, check_command(DescribeJobType, queue=queue, wire_name="rolled-out"))
     await insist(client.execute, DeclareHandlers(policies_id="foreign", job_types=("rolled-out",)))
     await insist(client.execute, check_command(RetireApplication, queue=queue, application="app news"))
 

@@ -20,7 +20,7 @@ _IDLE_TYPES: Final = frozenset(
     cls.TYPE
     for cls in (
         *(commands.Claim, commands.WithdrawClaims, commands.Heartbeat, commands.WatchJob),
-        *(roster_commands.Announce, roster_commands.PublishRoster),
+        *(roster_commands.Announce, roster_commands.PublishRoster, roster_commands.DescribeJobType),
         *(roster_commands.DeclareHandlers, roster_commands.DeclareLimits, roster_commands.DeclareSchedules),
     )
 )

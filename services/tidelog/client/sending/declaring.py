@@ -38,7 +38,7 @@ def as_declared_by(declarations: Declarations, job: NewJob, *, has_keys: bool, i
 
 
 class Declarer:
-    """Applies the table `job_types` to the jobs of one client. Methods raise `InvalidCommand`.
+    """Applies the declared job types to the jobs of one client. Methods raise as those of `DeclaredTypes`.
 
     Args:
         types: None if the client has no tables.
@@ -66,11 +66,11 @@ class Declarer:
         return not self._types.is_plain(job.wire_name)
 
     async def declared(self, job: NewJob, timeout: float, *, is_awaited: bool = True) -> NewJob:
-        """As `as_declared_by`, with the declarations of the table."""
+        """As `as_declared_by`, with the declarations that are in force."""
         if self._types is None or not self.needs_lookup(job):
             return job
         apply = partial(as_declared_by, job=job, has_keys=self._has_keys, is_awaited=is_awaited)
-        return await self._types.apply(apply, job.wire_name, timeout)
+        return await self._types.apply(apply, job.wire_name, job.queue, timeout)
 
     async def completed(self, command: TypedT, timeout: float) -> CompletedCommand[TypedT] | None:
         """As `DeclaredTypes.complete`. It also refuses an encrypted type, unless this client has keys."""

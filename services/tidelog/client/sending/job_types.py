@@ -1,15 +1,17 @@
 """What workers have declared, for the senders of jobs (docs/how-to/job-types.md#other-entrances).
 
 An engine would complete the job too. But only the sender can encrypt it, keep a plain payload out of the log,
-and tell its id without a reply. No enqueue depends on Postgres: without the tables, the engine does it all.
+and tell its id without a reply. So no job is sent before the table `job_types` or an engine has told what its
+type declares. Afterwards, the last answer applies for as long as neither of them responds.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.invalid import InvalidCommand
@@ -26,11 +28,14 @@ from tidelog_events.completion import (
 from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.errors import TidelogError
 from tidelog_events.fields import InvalidValue
+from tidelog_events.identity import DEFAULT_QUEUE, QueueName
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 T = TypeVar("T")
+AskEngine: TypeAlias = Callable[[str, QueueName, float], Awaitable[Declarations]]
+"""Gets the declarations of a wire name from the engine of a queue, within a timeout."""
 
 _logger: Final = logging.getLogger("tidelog.client.client")
 
@@ -73,35 +78,90 @@ def completed_by(
         raise _refusal(error) from None
 
 
-class DeclaredTypes:
-    """Looks up job types, and remembers them for some seconds. Methods raise `InvalidCommand`."""
+class _Source:
+    """The table or the engines. A source that fails is left alone for a while."""
 
-    def __init__(
-        self, read: Callable[[str], Awaitable[Declarations]], fresh_seconds: float = _FRESH_SECONDS
-    ) -> None:
-        self._read = read
-        self._fresh_seconds = fresh_seconds
-        self._known: dict[str, tuple[float, Declarations]] = {}
+    def __init__(self, name: str) -> None:
+        self._name = name
         self._paused_until = 0.0
         self._pauses = Backoff(*_PAUSES)
-        self._is_silent = False  # the last read has timed out, so nobody waits for the next one
-        self._probe: asyncio.Task[None] | None = None
+        self._is_silent = False  # the last lookup has timed out, so nobody waits for the next one
+        self._probe: asyncio.Task[bool] | None = None
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether it has just failed."""
+        return time.monotonic() < self._paused_until
+
+    async def attempt(self, look_up: Callable[[], Awaitable[object]], seconds: float) -> bool:
+        """Returns whether a lookup has succeeded. If the source is silent, it runs in the background."""
+        if self.is_paused:
+            return False
+        if not self._is_silent:
+            return await self._run(look_up, seconds)
+        if self._probe is None or self._probe.done():
+            self._probe = asyncio.create_task(self._run(look_up, _WAIT_SECONDS))
+        return False
+
+    async def close(self) -> None:
+        """End a lookup for which nobody waits."""
+        if self._probe is not None and self._probe.get_loop() is asyncio.get_running_loop():
+            await cancel_and_wait(self._probe)
+
+    async def _run(self, look_up: Callable[[], Awaitable[object]], seconds: float) -> bool:
+        try:
+            async with asyncio.timeout(seconds):
+                await look_up()
+        except (TidelogError, TimeoutError) as error:
+            self._is_silent = isinstance(error, TimeoutError)
+            self._paused_until = time.monotonic() + self._pauses.take()
+            _logger.debug("The job types cannot be read from %s: %r", self._name, error)
+            return False
+        self._is_silent = False
+        self._pauses.reset()
+        return True
+
+
+class DeclaredTypes:
+    """Looks up job types, and remembers them for some seconds.
+
+    Methods raise `InvalidCommand`. If the table cannot tell a type that is not remembered, they also raise as
+    `ask` does.
+
+    Args:
+        read: reads the declarations of a wire name from the table.
+        ask: gets them from an engine.
+        fresh_seconds: how long an answer applies without another lookup.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[str], Awaitable[Declarations]],
+        ask: AskEngine,
+        fresh_seconds: float = _FRESH_SECONDS,
+    ) -> None:
+        self._read = read
+        self._ask = ask
+        self._fresh_seconds = fresh_seconds
+        self._table = _Source("the table")
+        self._engines = _Source("an engine")
+        self._known: dict[str, tuple[float, Declarations]] = {}
         self._awaited: dict[str, asyncio.Future[None]] = {}
         """For each lookup that a sender waits for, a future that ends with it."""
 
     @classmethod
-    def in_tables(cls, open_tables: Callable[[], Awaitable[Projection]]) -> DeclaredTypes:
+    def in_tables(cls, open_tables: Callable[[], Awaitable[Projection]], ask: AskEngine) -> DeclaredTypes:
         """The job types of the table `job_types`."""
 
         async def read(wire_name: str) -> Declarations:
             rows = await (await open_tables()).job_types(wire_name)
             return {row.application: row.declaration for row in rows}
 
-        return cls(read)
+        return cls(read, ask)
 
     def has_read(self, wire_name: str) -> bool:
         """Whether the last lookups could tell if a job type is declared."""
-        return wire_name in self._known and time.monotonic() >= self._paused_until
+        return wire_name in self._known and not (self._table.is_paused and self._engines.is_paused)
 
     def is_plain(self, wire_name: str) -> bool:
         """Whether a recent lookup has found that no application encrypts a job type."""
@@ -109,85 +169,88 @@ class DeclaredTypes:
         return declarations is not None and not any(each.encrypted for each in declarations.values())
 
     async def find(self, wire_name: str, queue: str | None) -> JobTypeDeclaration | None:
-        """The declaration for a job, whose sender may have named a queue. None if none is known."""
+        """The declaration for a job, whose sender may have named a queue. None if it has none."""
         try:
-            return declaration_for(await self._named(wire_name), queue)
+            return declaration_for(await self._named(wire_name, queue, DEFAULT_TIMEOUT), queue)
         except InvalidValue as error:
             raise _refusal(error) from None
 
     async def complete(
         self, command: TypedT, timeout: float = DEFAULT_TIMEOUT
     ) -> CompletedCommand[TypedT] | None:
-        """Apply the declaration of a command's job type, for a sender that waits. None if none is known."""
+        """Apply the declaration of a command's job type, for a sender that waits. None if it has none."""
         complete = partial(completed_by, command=command, is_awaited=True)
-        return await self.apply(complete, command.wire_name, timeout)
+        return await self.apply(complete, command.wire_name, named_queue(command), timeout)
 
-    async def apply(self, use: Callable[[Declarations], T], wire_name: str, timeout: float) -> T:
-        """Use the declarations of a wire name. After a refusal, use those that the table has now."""
-        try:
-            return use(await self._named(wire_name, timeout))
-        except InvalidCommand:  # a deploy may just have changed the type
-            declarations = await self._refreshed(wire_name, timeout)
-        return use(declarations)
+    async def apply(
+        self, use: Callable[[Declarations], T], wire_name: str, queue: str | None, timeout: float
+    ) -> T:
+        """Use the declarations of a wire name. After a refusal, use those that are in force now."""
+        declarations = await self._named(wire_name, queue, timeout)
+        with suppress(InvalidCommand):  # a deploy may just have changed the type
+            return use(declarations)
+        return use(await self._refreshed(wire_name, queue, timeout))
 
     async def close(self) -> None:
-        """End a lookup for which nobody waits."""
-        if self._probe is not None and self._probe.get_loop() is asyncio.get_running_loop():
-            await cancel_and_wait(self._probe)
+        """End the lookups for which nobody waits."""
+        await self._table.close()
+        await self._engines.close()
 
-    async def _named(self, wire_name: str, timeout: float = DEFAULT_TIMEOUT) -> Declarations:
-        """The declarations of a wire name. The lookup takes at most a small part of the `timeout`.
+    async def _named(self, wire_name: str, queue: str | None, timeout: float) -> Declarations:
+        """The declarations of a wire name.
 
         Concurrent senders share a lookup, so their jobs keep the order of their calls.
         """
         lookup = self._awaited.get(wire_name)
         if lookup is not None and lookup.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait([lookup], timeout=timeout / 3)
+            deadline = time.monotonic() + timeout
+            await asyncio.wait([lookup], timeout=timeout * 2 / 3)
             if lookup.done() and wire_name in self._known:
                 return self._known[wire_name][1]
+            timeout = max(deadline - time.monotonic(), 0.0)
         declarations = self._recent(wire_name, self._fresh_seconds)
-        return await self._refreshed(wire_name, timeout) if declarations is None else declarations
+        return await self._refreshed(wire_name, queue, timeout) if declarations is None else declarations
 
-    async def _refreshed(self, wire_name: str, timeout: float) -> Declarations:
-        """Read a job type again. Meanwhile, and if that fails, what was last known applies."""
-        now = time.monotonic()
-        if now >= self._paused_until:
-            if (known := self._known.get(wire_name)) is not None:
-                self._known[wire_name] = now, known[1]
-            if not self._is_silent:
-                await self._await_lookup(wire_name, min(_WAIT_SECONDS, timeout / 3))
-            elif self._probe is None or self._probe.done():
-                self._probe = asyncio.create_task(self._look_up(wire_name, _WAIT_SECONDS))
-        return self._known.get(wire_name, (now, {}))[1]
+    async def _refreshed(self, wire_name: str, queue: str | None, timeout: float) -> Declarations:
+        """Look up a job type again. Only the first lookup may take more than a part of the `timeout`."""
+        began, seconds = time.monotonic(), min(_WAIT_SECONDS, timeout / 3)
+        if (before := self._known.get(wire_name)) is not None:
+            self._known[wire_name] = began, before[1]  # other senders use it meanwhile
+
+        async def read() -> None:
+            self._remember(wire_name, began, await self._read(wire_name))
+
+        async def ask() -> Declarations:
+            left = max(began + timeout - time.monotonic(), _WAIT_SECONDS if before else 0.0)
+            found = await self._ask(wire_name, QueueName(queue or DEFAULT_QUEUE), left)
+            return self._remember(wire_name, began, found)
+
+        with self._shared_lookup(wire_name):
+            if not await self._table.attempt(read, seconds):
+                if before is None:
+                    return await ask()
+                await self._engines.attempt(ask, seconds)
+        return self._known.get(wire_name, before or (began, {}))[1]
 
     def _recent(self, wire_name: str, seconds: float) -> Declarations | None:
         known = self._known.get(wire_name)
         return known[1] if known is not None and time.monotonic() - known[0] < seconds else None
 
-    async def _await_lookup(self, wire_name: str, seconds: float) -> None:
+    def _remember(self, wire_name: str, asked_at: float, declarations: Declarations) -> Declarations:
+        if len(self._known) >= MAX_NAMES:
+            self._known.clear()
+        self._known[wire_name] = asked_at, declarations
+        return declarations
+
+    @contextmanager
+    def _shared_lookup(self, wire_name: str) -> Iterator[None]:
         ended = self._awaited[wire_name] = asyncio.get_running_loop().create_future()
         try:
-            await self._look_up(wire_name, seconds)
+            yield
         finally:
             ended.set_result(None)
             if self._awaited.get(wire_name) is ended:
                 del self._awaited[wire_name]
-
-    async def _look_up(self, wire_name: str, seconds: float) -> None:
-        began = time.monotonic()
-        try:
-            async with asyncio.timeout(seconds):
-                declarations = await self._read(wire_name)
-        except (TidelogError, TimeoutError) as error:
-            self._is_silent = isinstance(error, TimeoutError)
-            self._paused_until = time.monotonic() + self._pauses.take()
-            _logger.debug("The job types cannot be read, so engines apply them: %r", error)
-            return
-        self._is_silent = False
-        self._pauses.reset()
-        if len(self._known) >= MAX_NAMES:
-            self._known.clear()
-        self._known[wire_name] = began, declarations
 
 
 def _refusal(error: InvalidValue) -> InvalidCommand:

@@ -14,16 +14,22 @@ it.
 ceases to be, only once its workers agree. So a canary refuses no producer, and a stray worker exposes no job.
 """
 
+from msgspec.structs import replace
+
 from tidelog.core.decision import Decision
 from tidelog.core.rules.declared_schedules import review_schedules
 from tidelog.core.rules.queue_limits import review_limits
 from tidelog.core.state.declarations import JobTypeEntry
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.roster import Declared
-from tidelog_events.declarations import JobTypeDeclaration
+from tidelog_events.declarations import MAX_PART_BYTES, JobTypeDeclaration
 from tidelog_events.identity import WorkerId
+from tidelog_events.jsontext import NULL
+from tidelog_events.parsing import invalid
+from tidelog_events.replies import JobTypeReply, Result
+from tidelog_events.roster_commands import DescribeJobType
 from tidelog_events.transitions import JobTypeDeclared, JobTypeEnded
-from tidelog_events.wire import derive
+from tidelog_events.wire import derive, encode
 
 
 def review(decision: Decision, *changed: Declared | None, replies_to: WorkerId | None = None) -> None:
@@ -100,3 +106,14 @@ def publish_job_type(decision: Decision, entry: JobTypeEntry) -> None:
     """Write the event of a job type, if this partition has its queue."""
     if decision.state.owns(entry.declaration.queue):
         decision.publish(derive(JobTypeDeclared, entry, **decision.event_fields()))
+
+
+def describe_job_type(decision: Decision, command: DescribeJobType) -> None:
+    """Tell a sender that cannot read the table `job_types` what it would find there."""
+    in_force = sorted(decision.state.job_types.named(command.wire_name).items())
+    declarations = {application: replace(each, result_schema=NULL) for application, each in in_force}
+    if len(encode(declarations)) <= MAX_PART_BYTES:
+        decision.reply(command, Result.OK, JobTypeReply, declarations=declarations)
+    else:
+        reason = "has more declarations than fit into a reply. Let the sender read the table job_types"
+        decision.reply_invalid(invalid(command, "wire_name", reason))

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
-from tidelog.core.rules.declarations import publish_job_type, review, review_all
+from tidelog.core.rules.declarations import describe_job_type, publish_job_type, review, review_all
 from tidelog.core.rules.declared_schedules import missing_schedules
 from tidelog.core.rules.queue_limits import stricter_applications
 from tidelog.core.state.crew import ALL_TYPES
@@ -23,7 +23,7 @@ from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import Micros, later
 from tidelog_events.parsing import invalid
 from tidelog_events.replies import AnnouncementReply, Result
-from tidelog_events.roster_commands import Announce, PublishRoster
+from tidelog_events.roster_commands import Announce, DescribeJobType, PublishRoster
 from tidelog_events.transitions import (
     LeaveReason,
     RestEvent,
@@ -261,4 +261,4 @@ def _publish_rests(
         decision.publish(cls(**fields, worker_id=member.worker_id, queue=queue, job_type=job_type or None))
 
 
-RULES: Final[Rules] = {Announce: announce, PublishRoster: publish_roster}
+RULES: Final[Rules] = {Announce: announce, PublishRoster: publish_roster, DescribeJobType: describe_job_type}

@@ -20,9 +20,10 @@ from tidelog.client.building.entries import follow_up_entry
 from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, for_store
-from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.errors import DEFAULT_TIMEOUT, ReplyTimeout
 from tidelog.client.sending.declaring import Declarer
 from tidelog.client.sending.encoding import stored_jobs
+from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import UnroutableJob
 from tidelog.util.clock import Backoff, gather
@@ -244,8 +245,20 @@ class AttemptCodec:
         return reference, reference
 
     async def declared(self, job: NewJob) -> NewJob:
-        """A child or a follow-up as another application declares it. Raises `InvalidCommand`."""
-        return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False)
+        """A child or a follow-up as another application declares it. Raises `InvalidCommand`.
+
+        It waits while neither the table nor an engine can tell, which is no fault of the job.
+        """
+        backoff, grant = Backoff(), self._grant
+        while True:
+            try:
+                return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False)
+            except (ReplyTimeout, LogUnavailable) as error:
+                if self._is_stopping():
+                    raise asyncio.CancelledError(f"{grant.job_id} should stop") from None
+                text, fields = "Job %s (%s) waits to start another job: %s", job_fields(grant)
+                logger.log(backoff.log_level, text, grant.job_id, grant.wire_name, error, extra=fields)
+            await asyncio.sleep(backoff.take())
 
     async def encrypt_child(self, job: NewJob) -> NewJob:
         """Encrypt a child with this job's key, unless it names another. Raises as `Cipher.keys_to_write`."""
