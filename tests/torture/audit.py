@@ -110,6 +110,7 @@ class Audit:
         self._handler_lines: defaultdict[JobId, list[Line]] = defaultdict(list)
         self._last_events: dict[JobId, JobEvent] = {}
         self._first_ends: dict[JobId, JobEvent] = {}
+        self._debounced: set[JobId] = set()
         self._results: dict[JobId, tuple[JobState, object]] = {}
         self._purged: deque[tuple[Instant, JobId]] = deque()
         self._next_ticks: dict[ScheduleId, Instant] = {}
@@ -275,6 +276,8 @@ class Audit:
         events = self._events.setdefault(job_id, [])
         events.append(event)
         self._last_events[job_id] = event
+        if isinstance(event, Enqueued) and event.debounce_until is not None:
+            self._debounced.add(job_id)
         if event.state.is_terminal:
             self.unended.discard(job_id)
             self._first_ends.setdefault(job_id, event)
@@ -308,8 +311,18 @@ class Audit:
             _, job_id = self._purged.popleft()
             del self._last_events[job_id]
             self._first_ends.pop(job_id, None)
+            self._debounced.discard(job_id)
             self._report(self._calls.forget(job_id))
             self._report(self._books.forget(job_id))
+
+    def _end_of_run(self, job_id: JobId) -> JobEvent | None:
+        """The first end of a job. For a replaced change, it is that of the job that covers the change."""
+        while (end := self._first_ends.get(job_id)) is not None:
+            kind, newer = CancelCause.parse(getattr(end, "terminal_cause", None))
+            if kind is not CancelKind.REPLACED or not self._debounced.issuperset({job_id, newer}):
+                break
+            job_id = JobId(newer)
+        return end
 
     def _check_job(self, job_id: JobId) -> History:
         history = History(job_id, self._events[job_id])
@@ -317,7 +330,7 @@ class Audit:
         expected = _expected_end(history)
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
-        self._report(check_parents(history, self._members.pop(job_id, ()), self._first_ends, self._skew))
+        self._report(check_parents(history, self._members.pop(job_id, ()), self._end_of_run, self._skew))
         journal = self._handler_lines.pop(job_id, [])
         self._report(check_undos(history.events, (line["lease"] for line in journal)))
         undoes_from = next((event.sequence for event in history.events if begins_undos(event)), inf)

@@ -1,7 +1,7 @@
 """Checks the history of one job: its steps, its leases, its handlers and its parents."""
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -164,11 +164,11 @@ def _check_step(event: JobEvent, state: JobState | None, ordinal: int, attempt: 
 
 
 def check_parents(
-    history: History, members: Iterable[JobId], ends: Mapping[JobId, JobEvent], skew: Micros
+    history: History, members: Iterable[JobId], end_of: Callable[[JobId], JobEvent | None], skew: Micros
 ) -> Iterator[str]:
     """Find parents and members of a batch that had not ended when the job was first leased.
 
-    `ends` has the first end of each job, and `skew` is how much the clocks of two partitions may differ.
+    `end_of` gives the first end of each job, and `skew` is how much the clocks of two partitions may differ.
     """
     first = history.events[0]
     if not isinstance(first, Enqueued) or not history.leases:
@@ -176,7 +176,7 @@ def check_parents(
     leased = history.leases[0].granted
 
     def had_ended(job_id: JobId) -> bool:
-        if (end := ends.get(job_id)) is None:
+        if (end := end_of(job_id)) is None:
             return False
         is_local = end.partition == leased.partition
         return end.sequence < leased.sequence if is_local else end.at <= leased.at + skew

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.bounds import MAX_PRIORITY
-from tidelog_events.calls import depth_below
 from tidelog_events.causes import HANGING_PATTERN
 from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -24,6 +23,7 @@ from tidelog_projections.read.keys import KeyLoad, key_loads
 from tidelog_projections.read.order import OrderLine, order_line
 from tidelog_projections.read.program import JobOperation, program
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
+from tidelog_projections.read.unique_keys import older_job
 from tidelog_projections.read.upcoming import CLAIM_STEP
 from tidelog_projections.tables import workers
 from tidelog_projections.tables.fold import QueueRow
@@ -162,12 +162,6 @@ SELECT now(), (SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $
     (SELECT count FROM tidelog.queue_depths WHERE queue = $2 AND state = '{JobState.LEASED.value}'),
     {READABLE_STEPS}, {READABLE_NOTES}
 """
-_REPLACED: Final = """
-SELECT job_id FROM (
-    SELECT job_id, terminal_at, caller FROM tidelog.jobs
-    WHERE queue = $1 AND unique_key = $2 AND enqueue_sequence < $3 ORDER BY enqueue_sequence DESC LIMIT 1000
-) AS older WHERE terminal_at IS NULL AND coalesce((caller ->> 'depth')::integer, 0) >= $4 LIMIT 1
-"""
 _HOLDERS: Final = (
     "SELECT job_id, lease_owner AS worker_id, lease_expiry FROM tidelog.jobs"
     f" WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]} AND queue = $1"
@@ -229,11 +223,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
     if with_steps and readable_steps and job.state is not JobState.SUCCEEDED:
         notes = await step_notes(connection, job.job_id) if readable_notes else []
         operations = program(job, await job_steps(connection, job.job_id), notes, now)
-    replaced = None
-    if job.state is JobState.SCHEDULED and job.unique_key is not None:
-        replaced = await connection.fetchval(
-            _REPLACED, job.queue, job.unique_key, job.enqueue_sequence, depth_below(job.caller)
-        )
+    older = await older_job(connection, job) if job.state is JobState.SCHEDULED else None
     is_superseded = False
     if job.state in REQUEUEABLE_STATES and job.unique_key is not None:
         is_superseded = bool(await having(connection, Trait.SUPERSEDED, [job.job_id]))
@@ -268,7 +258,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_ste
         else await members_left(connection, job),
         line=await order_line(connection, job),
         calls=await call_tree(connection, job) if with_steps else CallTree(),
-        replaced=replaced,
+        replaced=older.job_id if older is not None and older.terminal_at is None else None,
         is_superseded=is_superseded,
         ahead=ahead,
         hanging=hanging,

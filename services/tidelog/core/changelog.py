@@ -521,8 +521,8 @@ def _index_pending(state: PartitionState) -> None:
             state.deferred[key] = dependent
         else:
             state.remote_by_parent.setdefault(dependent.link.parent_id, {})[key] = dependent
-    for parent in filter(None, map(state.jobs.load_cold, state.remote_by_parent)):
-        state.retained.bursts.add_parent(parent)
+    for job in filter(None, map(state.jobs.load_cold, state.remote_by_parent)):
+        state.retained.bursts.add_parent(job)
 
 
 def _find_cascades(state: PartitionState) -> None:

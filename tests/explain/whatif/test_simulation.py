@@ -26,7 +26,7 @@ SETTINGS += [
 ]
 
 
-def history(seed, slots, settings, seconds, controls=()):
+def history(seed, slots, settings, seconds, controls=(), options=()):
     """The events of a worker that runs random jobs. The seed alone decides their arrivals and attempts."""
     rng = random.Random(seed)  # noqa: S311
     core, events, agenda, order = Installation(now=Instant(START)), [], [], count()
@@ -60,6 +60,7 @@ def history(seed, slots, settings, seconds, controls=()):
         more = rng.choice(
             [{}, {"priority": 3}, {"order_key": "o"}, {"due_time": format_instant(at + 9 * SECOND)}]
         )
+        more = rng.choice(options) if options else more
         plan(at, type="enqueue", job_id=job_id, wire_name="j", concurrency_key=rng.choice("aaab"), **more)
     late = {"type": "enqueue", "wire_name": "j"}
     plan(START + 21 * SECOND, job_id="q/late0", expires_in=2, **late)
@@ -103,6 +104,13 @@ def test_it_predicts_what_the_core_does_with_other_settings(seed, settings):
     assert predicted.simulated == real.recorded == real.unchanged != predicted.recorded
     assert {key.key: key.simulated for key in predicted.keys} == {key.key: key.recorded for key in real.keys}
     assert (real.recorded.missed_deadlines, real.recorded.waiting) == (1, 0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_that_waited_for_an_older_run_fit_the_model(seed):
+    debounces = [{"debounce": {"key": key, "quiet_seconds": 1, "at_most_seconds": 3}} for key in "xyz"]
+    found = answer(history(seed, 2, {}, 900, options=debounces), 2, 900)
+    assert found.recorded == found.unchanged
 
 
 def set_key(second, key, **values):

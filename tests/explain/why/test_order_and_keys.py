@@ -61,9 +61,13 @@ async def test_a_debounced_job_names_the_half_done_job_that_it_waits_for(session
     lease = await session.run(old := await session.client.enqueue("w", **options))
     await session.send("bank", "record_step", lease.lease_owner, job_id=old, attempt=1, name="step")
     await session.report(lease, "Failure", error="down", next_due="2099-01-01T00:00:00Z")
-    new = await session.client.enqueue("w", **options)
+    *_, new = await session.client.enqueue_many(NewJob("w", **options) for _ in range(150))
     reason = (await session.client.why(new)).reasons[0]
     assert (reason.code, reason.details["job_id"]) == ("awaiting_replaced", old)
+    await session.client.cancel(old)
+    await session.run(new)
+    parts = {part.kind: part.jobs for part in (await session.client.timeline(new)).before}
+    assert parts["unique_key"] == (old,)
 
 
 async def test_waiters_and_why_find_the_job_that_covers_a_change(session):

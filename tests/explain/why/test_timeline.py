@@ -4,7 +4,7 @@ import asyncio
 
 from tests.explain.why.story import QUEUE, START, Story
 
-from tidelog import App, Retry
+from tidelog import App, Debounce, Retry, Snooze
 from tidelog.explain.why import TimeKind, asking
 from tidelog.explain.why.accounting import Span, account
 from tidelog.testing import Harness
@@ -22,7 +22,7 @@ def test_the_parts_are_what_the_core_saw():
                 span.add(event)
             story.check(account(span, QueuePast(START, QueueRow(queue=QUEUE, partition=0)), story.now))
             kinds |= {kind for _, kind, _ in story.truth[job.job_id]}
-    assert kinds == set(TimeKind) - {"unknown"}
+    assert kinds == set(TimeKind) - {"unknown", "unique_key"}
 
 
 async def test_rates_under_a_backlog_and_gaps(session, monkeypatch):
@@ -62,6 +62,26 @@ async def test_the_key_of_a_purged_job_is_missed(session, monkeypatch):
     assert known.before[0].phrase == f"behind the limit of its key 'a' (held by {holder.job_id})"
     await client.purge(holder.job_id)
     assert (known.gap, (await client.timeline(job_id)).gap) == (None, "purged_jobs")
+
+
+async def test_a_change_waits_behind_the_snooze_of_an_older_one():
+    app = App()
+
+    @app.job("push", debounce=Debounce("doc", quiet=60, at_most=60))
+    async def push(snoozes: bool) -> None:
+        if snoozes:
+            raise Snooze(delay=3_600)
+
+    async with Harness(app) as harness:
+        older = await harness.enqueue(push.job(snoozes=True))
+        await harness.advance(120)
+        job_id = await harness.enqueue(push.job(snoozes=False))
+        await harness.advance(600)
+        await harness.cancel(older)
+        await harness.advance(60)
+        assert [part.phrase for part in (await harness.timeline(job_id)).before][1:] == [
+            f"behind an older job with the unique key 'push:doc' (the last was {older})"
+        ]
 
 
 async def test_the_harness_tells_it_in_a_sentence():

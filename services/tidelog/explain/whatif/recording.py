@@ -106,6 +106,34 @@ class Recording:
     lacks_start: bool = False
 
 
+class _UniqueKeys:
+    """The jobs with each unique key that were enqueued in the period, and have not ended."""
+
+    def __init__(self) -> None:
+        self._keys: dict[JobId, str] = {}
+        self._holders: dict[str, list[JobId]] = {}
+
+    def add(self, job_id: JobId, key: str) -> None:
+        self._keys[job_id] = key
+        self._holders.setdefault(key, []).append(job_id)
+
+    def holds_back(self, job_id: JobId) -> bool:
+        """Whether an older job with its key has not ended."""
+        return job_id in self._keys and self._holders[self._keys[job_id]][0] != job_id
+
+    def remove(self, job_id: JobId) -> JobId | None:
+        """Note the end of a job. Returns the job that has waited only for this one."""
+        if job_id not in self._keys:
+            return None
+        was_first = not self.holds_back(job_id)
+        key = self._keys.pop(job_id)
+        holders = self._holders[key]
+        holders.remove(job_id)
+        if not holders:
+            del self._holders[key]
+        return holders[0] if holders and was_first else None
+
+
 class Recorder:
     """Folds the events of a queue into a recording.
 
@@ -120,6 +148,7 @@ class Recorder:
         """The leased extra jobs, each with its `since` from before the lease."""
         self._gated: set[JobId] = set()
         """The open jobs that wait for parents, members or a signal. They arrive when they are released."""
+        self._unique = _UniqueKeys()
         self._running = 0
         self.size = 0
 
@@ -143,14 +172,25 @@ class Recorder:
             job = self._open.get(event.job_id) or self._earlier_job(event)
             if job is not None:
                 self._changed(job, event)
+            if event.state.is_terminal and (next_id := self._unique.remove(event.job_id)) is not None:
+                self._release(next_id, event.at)
 
     def finish(self) -> None:
         """Add the attempts that still wait at the end of the period."""
         for job_id, job in self._open.items():
-            if job.due is not None and not job.is_paused and job_id not in self._gated:
+            if job.due is not None and self._may_start(job_id, job):
                 job.attempts.append(Attempt(job.due - job.since))
         jobs = (job for job in self._recording.jobs if job.attempts)
         self._recording.jobs = sorted(jobs, key=lambda job: job.arrival)
+
+    def _may_start(self, job_id: JobId, job: RecordedJob) -> bool:
+        return not (job.is_paused or job_id in self._gated or self._unique.holds_back(job_id))
+
+    def _release(self, job_id: JobId, at: Instant) -> None:
+        """A job arrives when the older jobs with its unique key have ended."""
+        job = self._open.get(job_id)
+        if job is not None and not job.attempts:
+            job.arrival = job.since = int(at)
 
     def _begin(self, job_id: JobId, job: RecordedJob) -> RecordedJob:
         self._open[job_id] = job
@@ -165,6 +205,8 @@ class Recorder:
         at = int(event.at)
         job = RecordedJob(at, at, int(event.due_time), event.priority, key, event.order_key, event.deadline)
         self._begin(event.job_id, job).is_counted = True
+        if event.unique_key is not None:
+            self._unique.add(event.job_id, event.unique_key)
         if event.state is JobState.AWAITING_PARENT and event.order_key is None:
             self._gated.add(event.job_id)
 
@@ -201,7 +243,7 @@ class Recorder:
             if event.state.is_terminal or not job.is_counted:
                 del self._open[event.job_id]
         elif event.state.is_terminal:
-            if event.job_id not in self._gated and not job.is_paused:
+            if self._may_start(event.job_id, job):
                 job.attempts.append(Attempt(job.due - job.since))
                 job.cancelled_at, job.missed_deadline = at, is_dropped(event)
             self._gated.discard(event.job_id)

@@ -28,6 +28,7 @@ from tidelog_projections.read.diagnostics import MAX_HOLDERS
 
 if TYPE_CHECKING:
     from tidelog_projections.read.queue_past import QueuePast
+    from tidelog_projections.read.unique_keys import OlderJob
 
 _HELD: Final = frozenset({TimeKind.KEY_LIMIT, TimeKind.LIMIT, TimeKind.BEHIND_JOBS})
 """The kinds that name the jobs that ran meanwhile."""
@@ -62,6 +63,7 @@ class Span:
         running: the other jobs with an event, and whether each ran when the span began.
         unknown_keys: the other jobs that ran, and whose enqueue came before the span.
         predecessor: the job whose event came directly before the job's release.
+        older: set it if an older job with its unique key has held the job back.
         gap: set it if events are missing at the start or the end.
     """
 
@@ -72,6 +74,7 @@ class Span:
         self.running: dict[JobId, bool] = {}
         self.unknown_keys: set[JobId] = set()
         self.predecessor: JobId | None = None
+        self.older: OlderJob | None = None
         self.gap: Gap | None = None
         self._has_key: dict[JobId, bool] = {}
         self._leased: set[JobId] = set()
@@ -237,6 +240,8 @@ class _Books:
             jobs = list(self._parents)
         elif tally.kind is TimeKind.ORDER_KEY and self._span.predecessor is not None:
             jobs = [self._span.predecessor]
+        elif tally.kind is TimeKind.UNIQUE_KEY and self._span.older is not None:
+            jobs = [self._span.older.job_id]
         return TimePart(
             kind=tally.kind,
             microseconds=tally.microseconds,
@@ -275,6 +280,9 @@ class _Books:
             return TimeKind.RUNNING, None, None
         if job.due_time > self._now:
             return *self._not_due, job.due_time
+        older = self._span.older if job.state is JobState.SCHEDULED else None
+        if older is not None and (older.terminal_at is None or older.terminal_at > self._now):
+            return TimeKind.UNIQUE_KEY, job.unique_key, older.terminal_at
         blocker = _gate(job) if job.state is JobState.AWAITING_PARENT else self._blocker(job)
         if blocker is not None:
             return *blocker, None

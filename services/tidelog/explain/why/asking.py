@@ -21,6 +21,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import queries
 from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
+from tidelog_projections.read.unique_keys import older_job
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -173,6 +174,8 @@ async def _timeline(
     wanted = span.unknown_keys if span.job.concurrency_key else set()
     until = span.events[-1].at if span.events else at
     past = await projection.read(queue_past, span.job, sequence, at, until, wanted)
+    if span.job.unique_key is not None:
+        span.older = await projection.read(older_job, span.job)
     return await asyncio.to_thread(account, span, past, now)
 
 

@@ -43,6 +43,8 @@ class TimeKind(StrEnum):
     MEMBERS = "members"
     ORDER_KEY = "order_key"
     """`subject` is the key. `jobs` has the job that came directly before it."""
+    UNIQUE_KEY = "unique_key"
+    """`subject` is the key. `jobs` has the older job that had to end first."""
     JOB_PAUSED = "job_paused"
     """`subject` is who paused it."""
     QUEUE_PAUSED = "queue_paused"
@@ -77,6 +79,7 @@ _PHRASES: Final = {
     TimeKind.CALL: "waiting for {calls}",
     TimeKind.MEMBERS: "waiting for the members of its batch",
     TimeKind.ORDER_KEY: "behind earlier jobs with the order key {subject!r}",
+    TimeKind.UNIQUE_KEY: "behind an older job with the unique key {subject!r}",
     TimeKind.JOB_PAUSED: "the job was paused{by}",
     TimeKind.QUEUE_PAUSED: "the queue was paused{by}",
     TimeKind.KEY_PAUSED: "its concurrency key was paused{by}",
@@ -92,6 +95,7 @@ _BEFORE_JOBS: Final = {
     TimeKind.KEY_LIMIT: "held by ",
     TimeKind.LIMIT: "held by ",
     TimeKind.ORDER_KEY: "the last was ",
+    TimeKind.UNIQUE_KEY: "the last was ",
     TimeKind.BEHIND_JOBS: "they ran ",
 }
 _GAPS: Final[dict[Gap, str]] = {
