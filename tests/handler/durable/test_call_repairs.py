@@ -367,7 +367,7 @@ async def test_the_old_child_does_not_answer_for_another_job_type_with_its_key(s
     shop.broken.add(1)
     async with await shop.start(parent) as h:
         await repaired(h, shop, JOB)
-        assert ("another job has its id" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
+        assert ("is taken by a job of the type" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
 
 
 async def test_children_whose_steps_were_purged_start_again_only_after_a_second_requeue(shop: Shop) -> None:
