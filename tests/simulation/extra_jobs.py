@@ -65,7 +65,11 @@ class ExtraJobChecks:
             self._unreported[self._leases[event.job_id].worker_id].pop(event.job_id, None)
         match event:
             case QueueEvent() if event.cause_command_id in self._held_commands:
-                if not getattr(event, "automatic", False):  # the end of a timed pause
+                ends_pause, lifts_limit = (
+                    getattr(event, "automatic", False),
+                    getattr(event, "limit", 1) is None,
+                )
+                if not (ends_pause or lifts_limit):
                     self._restrictions[event.queue] = event
             case Enqueued() | Requeued() | Revived():
                 self._has_had_a_turn.discard(event.job_id)

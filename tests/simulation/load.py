@@ -544,18 +544,24 @@ async def short_backlogs(actor):
         for seconds in rng.choices([0, 0.002, 0.01, 0.3], [30, 15, 5, 1], k=rng.randint(30, 60))
     ]
     setting = rng.choice(
-        [None, None, client.set_concurrency_limit, client.set_key_limit, client.set_rate_limit, "pause"]
+        [None, "rate", client.set_concurrency_limit, client.set_key_limit, client.set_rate_limit, "pause"]
     )
 
     async def hold_up():
         extra = await _first(lambda: (job.record for job in ledger.jobs if job.extra))
         if extra is not None and setting == "pause":
             await insist(client.pause_queue, extra.queue, duration=1)
-        elif extra is not None and setting is not None:
+        elif extra is not None and callable(setting):
             await insist(setting, extra.queue, 2)
             await insist(setting, extra.queue, None)
 
+    if setting == "rate":  # one backlog fills the windows of a strict rate, which is then lowered
+        await insist(client.set_rate_limit, queues[0], "8/s")
     await asyncio.gather(actor.enqueue(*jobs), hold_up())
+    if setting == "rate":
+        for rate in ("4/s", None):
+            await asyncio.sleep(0.7)
+            await insist(client.set_rate_limit, queues[0], rate)
 
 
 async def chain(actor):

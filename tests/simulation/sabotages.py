@@ -22,6 +22,7 @@ from tidelog.core.state import checkpoint
 from tidelog.core.state.keys import KeyBuckets
 from tidelog.core.state.order_lines import OrderLines
 from tidelog.core.state.retention import RetainedJobs
+from tidelog.core.state.starts import RecentStarts
 from tidelog.core.state.timers import Timers
 from tidelog.handler.durable import steps as strict_steps
 from tidelog.handler.durable.attempt import StrictAttempt
@@ -237,6 +238,11 @@ def outcome_lacks_the_cursor(_real, *_):
 def bucket_of_a_key_is_not_stored(real, buckets, bucket):
     real(buckets, bucket)
     del buckets.changed[bucket.name]
+
+
+@_sabotage(RecentStarts, "with_start", {Invariant.AUDIT})
+def strict_rate_forgets_its_starts(_real, _starts, now, window):
+    return RecentStarts.first(now, window)
 
 
 @_sabotage(changelog, "_rebuild_indexes", {Invariant.FUTURE})
