@@ -3,18 +3,23 @@
 import asyncio
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from dataclasses import dataclass
 
 import psycopg
 import pytest
 from tests.cli.running import Installation
+from tests.one_process import OnRealLog
 from tests.providers.postgres import create_database, drop_database
-from tests.providers.waiting import wait_until
+from tests.providers.waiting import until, wait_until
 
-from tidelog import App, InvalidCommand, ReplyTimeout, Settings, SyncClient, job_type, outbox
+from tidelog import App, InvalidCommand, JobContext, ReplyTimeout, Settings, SyncClient, job_type, outbox
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.address import open_log
+from tidelog.roles.worker.runner import attempt_codec
+from tidelog_events.commands import Cancel
+from tidelog_events.identity import JobId
+from tidelog_events.replies import Result
 
 SHOP = """\
 from tidelog import App, JobContext, Retry, StrictContext
@@ -241,3 +246,35 @@ async def test_a_sender_that_can_ask_nobody_sends_nothing(site: Site) -> None:
         query = """SELECT tidelog.enqueue('bill', '{"tenant": "shared"}', key => 'k', prefix => %s)"""
         wait_until(lambda: site.rows(query, "tidelog") == [("billing/k",)])
         assert site.rows(query, "idle") == [("default/k",)]
+
+
+@pytest.mark.parametrize("installed_schemas", [["log"]])
+async def test_a_worker_that_can_ask_nobody_waits_with_its_follow_up(
+    postgres_dsn, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr(attempt_codec, "DEFAULT_TIMEOUT", 0.1)
+    site, attempts, may_return = OnRealLog(postgres_dsn, postgres_dsn), [], asyncio.Event()
+
+    @site.app.job("first")
+    async def first(ctx: JobContext) -> None:
+        attempts.append(ctx.attempt)
+        await may_return.wait()
+        ctx.follow_up("foreign", {"n": 1}, queue="other", key="next")
+
+    async with await open_log(postgres_dsn) as site.log, AsyncExitStack() as stack:
+        await site.log.create_topics(site.topics.specs(1, 1))
+        async with site.engine():
+            client = await stack.enter_async_context(site.app.client())
+            await stack.enter_async_context(site.worker())
+            await client.enqueue(first.job())
+            await until(lambda: attempts)
+        may_return.set()
+        await until(lambda: "waits to start another job" in caplog.text)
+        await stack.enter_async_context(site.engine())
+        cancel = Cancel(job_id=JobId("other/next"))
+
+        async def has_follow_up() -> bool:
+            return (await client.execute(cancel)).result is Result.CANCELLED_IMMEDIATELY
+
+        await until(has_follow_up)
+    assert attempts == [1]

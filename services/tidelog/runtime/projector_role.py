@@ -53,10 +53,6 @@ async def open_projector(
                 log_address=settings.log if is_postgres(settings.log) else None,
             )
             roles = [projecting.run, *(relay.run for relay in relays)]
-            if isinstance(log, PostgresLog):
-                roles.append(
-                    partial(keep_job_types_copied, projection, log.session, settings.topics.commands)
-                )
             if codec.large is not None:
                 from tidelog.admin.sweeper import Sweeper
 
@@ -66,9 +62,14 @@ async def open_projector(
                 await projection.positions()
                 return projecting.has_joined and await log_responds(log, settings.topics)
 
+            async def copy_job_types() -> None:
+                if isinstance(log, PostgresLog):
+                    await keep_job_types_copied(projection, log.session, settings.topics.commands)
+
             async def run(stop: asyncio.Event) -> None:
                 probing = nullcontext() if probe is None else meanwhile(probe.run(is_ready))
-                async with probing, meanwhile(build_indexes_patiently(projection.postgres, PROJECTION)):
+                indexing = build_indexes_patiently(projection.postgres, PROJECTION)
+                async with probing, meanwhile(indexing), meanwhile(copy_job_types()):
                     await gather(role(stop) for role in roles)
 
             if not metrics_enabled:

@@ -222,7 +222,7 @@ class DeclaredTypes:
 
         async def ask() -> Declarations:
             left = max(began + timeout - time.monotonic(), _WAIT_SECONDS if before else 0.0)
-            found = await self._ask(wire_name, QueueName(queue or DEFAULT_QUEUE), left)
+            found = await self._ask(wire_name, QueueName(queue or DEFAULT_QUEUE), round(left, 2))
             return self._remember(wire_name, began, found)
 
         with self._shared_lookup(wire_name):

@@ -9,7 +9,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.postgres.job_types import replace_job_types
-from tidelog.util.clock import Backoff, pause
+from tidelog.util.clock import Backoff
 from tidelog_events.errors import TidelogError
 from tidelog_events.wire import encode
 from tidelog_projections.tables.job_types import job_types, job_types_version
@@ -23,22 +23,20 @@ _logger: Final = logging.getLogger("tidelog.projector.relay")
 _ROUND_SECONDS: Final = 2.0
 
 
-async def keep_job_types_copied(
-    tables: Projection, session: Session, topic: str, stop: asyncio.Event
-) -> None:
-    """Run until `stop` is set. `session` reaches the database of a log or an outbox with this topic."""
+async def keep_job_types_copied(tables: Projection, session: Session, topic: str) -> None:
+    """Run until it is cancelled. `session` reaches the database of a log or an outbox with this topic."""
     copied_version, backoff = None, Backoff()
-    while not stop.is_set():
+    while True:
         try:
             version = await tables.read(job_types_version)
             if version != copied_version and await _copy(tables, session, topic):
                 copied_version = version
         except TidelogError as error:
             _logger.log(backoff.log_level, "The job types are not copied for SQL; retrying: %s", error)
-            await backoff.pause(stop)
+            await asyncio.sleep(backoff.take())
         else:
             backoff.reset()
-            await pause(stop, _ROUND_SECONDS)
+            await asyncio.sleep(_ROUND_SECONDS)
 
 
 async def _copy(tables: Projection, session: Session, topic: str) -> bool:

@@ -65,7 +65,7 @@ class Relay:
             try:
                 async with (
                     await Outbox.open(self._address, self._topics.commands, create=self._create) as outbox,
-                    meanwhile(self._copy_job_types(outbox, stop)),
+                    meanwhile(self._copy_job_types(outbox)),
                 ):
                     await self._forward(outbox, stop)
             except HoldsLog as error:
@@ -80,9 +80,9 @@ class Relay:
                 )
                 await self._backoff.pause(stop)
 
-    async def _copy_job_types(self, outbox: Outbox, stop: asyncio.Event) -> None:
+    async def _copy_job_types(self, outbox: Outbox) -> None:
         if self._tables is not None:
-            await keep_job_types_copied(self._tables, outbox.session, self._topics.commands, stop)
+            await keep_job_types_copied(self._tables, outbox.session, self._topics.commands)
 
     async def _forward(self, outbox: Outbox, stop: asyncio.Event) -> None:
         topic = self._topics.commands
