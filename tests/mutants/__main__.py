@@ -65,7 +65,7 @@ def _copy(selection: list[str]) -> Path:
     for file in files:
         if file.parent != Path(__file__).parent:
             digest.update(bytes(file) + file.read_bytes())
-    copy = ROOT / ".cache/mutants" / digest.hexdigest()[:12]
+    copy = (ROOT / ".cache/mutants").resolve() / digest.hexdigest()[:12]
     for file in files:
         target = copy / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)

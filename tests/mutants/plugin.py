@@ -145,6 +145,7 @@ def _record(run, items, files) -> None:
     """Run the unchanged code. Only the tests that pass here are used."""
     LINES.unlink(missing_ok=True)
     coverage = Coverage(str(LINES), include=[str(path.resolve()) for path in files], config_file=False)
+    coverage.set_option("run:core", "ctrace")  # the default core cannot say which test ran a line
 
     def start():
         coverage.load()
