@@ -23,7 +23,10 @@ DEPLOYED = {
     "meter": {"debounce": Debounce("{tenant}", quiet=LATER, at_most=LATER)},
     "idle": {"unique_key": "{order}", "order_key": "{tenant}"},
 }
-NEVER_ANNOUNCED = {"render": {"key": "{tenant}-{order}"}, "export": {"order_key": "{tenant}"}}
+NEVER_ANNOUNCED = {
+    "render": {"key": "{tenant}-{order}"},
+    "export": {"order_key": "{tenant}", "unique_key": "{order}"},
+}
 
 
 def release(settings: Settings, types: dict, queue: str = "keyed") -> App:
@@ -65,7 +68,8 @@ def settings(running) -> Iterator[Settings]:
             for tenant, order in (("acme", "eu-sales"), ("acme-eu", "costs")):  # as 0.12.0 has sent them
                 payload, old = {"tenant": tenant, "order": order}, {"queue": "keyed-old", "delay": LATER}
                 await client.enqueue("render", payload, key=f"{tenant}-{order}", **old)
-                await client.get(await client.enqueue("export", payload, order_key=tenant, **old))
+                keys = {"order_key": tenant, "unique_key": order}
+                await client.get(await client.enqueue("export", payload, **keys, **old))
             await client.get(await client.enqueue("notify", {"order": "1"}, concurrency_key="acme", **old))
             stop.set()
             await working
@@ -139,9 +143,13 @@ def test_the_keys_of_the_last_release_are_compared_without_its_declarations(chec
     result = check(release(settings, NEVER_ANNOUNCED, "keyed-old"))
     assert affected(result) == [("render", "key", 1, False, 0)]
     assert "this release adds a digest" in result["findings"][0]["cause"]
-    changed = {"render": {"data_key": "{tenant}-{order}"}, "export": {"order_key": "of-{tenant}"}}
+    changed = {
+        "render": {"data_key": "{tenant}-{order}"},
+        "export": {"order_key": "of-{tenant}", "unique_key": "of-{order}"},
+    }
     assert affected(check(release(settings, changed, "keyed-old"))) == [
         ("export", "order_key", 2, False, 0),
+        ("export", "unique_key", 2, False, 0),
         ("render", "data_key", 1, False, 0),
     ]
 

@@ -64,7 +64,7 @@ SUBJECTS = {
     "repeats": Subject(
         tuple(f"services/tidelog/core/rules/{name}.py" for name in ("repeats", "followups", "placeholders")),
         (
-            *(f"tests/core/test_{name}.py" for name in ("cases", "archive", "batches", "random_partitions")),
+            *(f"tests/core/test_{name}.py" for name in ("cases", "archive", "batches", "repeats")),
             *(f"tests/testing/test_{name}.py" for name in ("repeats", "source_keys", "topics")),
             "tests/roles/engine/test_repeats.py",
         ),

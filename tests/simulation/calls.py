@@ -194,7 +194,7 @@ def _may_be_refused(job, event, created):
     """A child may need an order key or an id that is taken. A requeue may drop the end of a purged one."""
     if "order key" in event.error:
         return True
-    if "another job has its id" in event.error:
+    if "another job has its id" in event.error or " is taken by a " in event.error:
         children = (child for _, child in job.steps.tries.values() if f"from {child.job_id}:" in event.error)
         return any((event.job_id, child.began) not in created for child in children)
     failures = (orjson.loads(bytes(step.value)) for step in job.steps.steps if step.kind == "CallFailed")
