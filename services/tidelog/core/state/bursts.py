@@ -89,7 +89,7 @@ class Bursts:
 
     def parents_covered_by(self, run: Job) -> list[JobId]:
         """The changes with dependents that a job covers, in the order of their enqueues."""
-        if run.first_change is None or run.covered_by is not None:
+        if run.first_change is None:
             return []
         parents = self._parents.get(run.first_change.sequence, {})
         return sorted(parents, key=parents.__getitem__)
