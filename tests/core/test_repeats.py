@@ -11,7 +11,7 @@ from tidelog_events.identity import partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Enqueued
+from tidelog_events.transitions import Enqueued, Succeeded
 from tidelog_events.wire import WireObject, derive
 
 NOW = Instant(0)
@@ -47,6 +47,25 @@ def test_a_pending_enqueue_holds_its_id_as_a_job_does(fields: dict, count: int) 
     play(state, enqueue("r/b", batch=True), enqueue("r/x", parents=["q/parent"]))
     assert "r/x" in state.pending
     assert len(refusals(receive(state, follow_up_from_elsewhere(**fields), NOW))) == count
+
+
+@pytest.mark.parametrize(("batch_id", "count"), [("r/b", 0), ("r/c", 1)])
+def test_a_pending_member_belongs_to_its_batch(batch_id: str, count: int) -> None:
+    state = partition_with("r")
+    play(state, enqueue("r/b", batch=True), enqueue("r/c", batch=True))
+    play(state, enqueue("r/x", parents=["q/parent"], member_of="r/b"))
+    assert len(refusals(receive(state, follow_up_from_elsewhere(member_of=batch_id), NOW))) == count
+
+
+def test_follow_ups_without_ids_from_two_partitions_are_no_repeats_of_each_other() -> None:
+    ids = set()
+    for queue in ("q", "r"):
+        row = success(f"{queue}/a", follow_ups=[{"wire_name": "work", "queue": "mail"}])
+        state = partition_with(queue)
+        decision = play(state, enqueue(f"{queue}/a"), claim(queue, "w"), report("w", row))
+        [succeeded] = [each for each in decision.outputs if isinstance(each, Succeeded)]
+        ids.update(succeeded.follow_ups)
+    assert len(ids) == 2
 
 
 def test_an_enqueue_that_was_held_is_refused_too() -> None:
