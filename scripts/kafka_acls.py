@@ -83,7 +83,7 @@ ROLES: Final[Mapping[str, Role]] = {
         "observer-*",
     ),
     "operator": Role(
-        "`monitor`, `mcp`, `doctor`, all other commands, `client.why`",
+        "`monitor`, `mcp`, `doctor`, `client.why`, and all other commands but `end-transactions`",
         {"Read": "*", "Write": "commands observer-dead-letters", "DescribeConfigs": "*"},
         {"Read": "observer-* redrive-*", "Delete": "observer-* redrive-*"},
         "client-*",

@@ -64,7 +64,7 @@ CHANGING = [
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""
 OTHERS = {"init", "doctor", "rebuild", "move-log", "restore", "replay", "demo", "outbox", "rewrap"}
-OTHERS |= {"asyncapi", "enqueue-lost", "repeat-lost"}
+OTHERS |= {"asyncapi", "enqueue-lost", "repeat-lost", "end-transactions"}
 
 
 @pytest.fixture(autouse=True)

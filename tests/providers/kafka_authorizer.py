@@ -30,7 +30,7 @@ class Authorizer:
     address: str
     sasl_address: str
     tool: Path
-    log_file: Path
+    broker: JavaBroker
 
     def login(self, user: str) -> dict[str, str]:
         """Tidelog's settings for a user."""
@@ -55,7 +55,7 @@ class Authorizer:
 
     def denials(self) -> set[str]:
         """What the broker has denied so far, whether or not a client has reported it."""
-        lines = self.log_file.read_text(encoding="utf-8").splitlines()
+        lines = self.broker.log_file.read_text(encoding="utf-8").splitlines()
         return {line[line.index("Principal") :] for line in lines if "is Denied" in line}
 
 
@@ -85,6 +85,6 @@ def running_authorizer(folder: Path, users: Sequence[str]) -> Iterator[Authorize
     try:
         with patch.dict(os.environ, JAVA_TOOL_OPTIONS=_LOG_DENIALS):
             broker.start()
-        yield Authorizer(address, sasl_address, tool, folder / "kafka.log")
+        yield Authorizer(address, sasl_address, tool, broker)
     finally:
         broker.stop()

@@ -4,19 +4,24 @@ import asyncio
 import logging
 import time
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Final
+from contextlib import aclosing
+from typing import Final
 
-from tidelog.log.port import Log, LogError, OpenTransaction, TopicPartition
+from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.log.port import Isolation, Log, LogError, LogUnavailable, OpenTransaction, TopicPartition
+from tidelog.log.scan import scan
+from tidelog.log.tail import newest_records
+from tidelog.log.topics import TRANSACTION_STATE, Topics
 from tidelog.util.clock import Reminder
 from tidelog.util.formatting import first_few, seconds
-from tidelog.util.shell import plain, suggest_words
-
-if TYPE_CHECKING:
-    from tidelog.log.topics import Topics
+from tidelog.util.shell import plain, suggest, suggest_words
 
 LONG_SECONDS: Final = 10.0
 """A transaction is reported if it stays open for this long. Tidelog's own take milliseconds."""
+_COMMIT_SECONDS: Final = 0.25
+"""The transactions of healthy engines end within this time, so a takeover need not ask whose they are."""
 TRANSACTION_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#a-transaction-stays-open"
+_UNKNOWN_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#if-the-outcome-is-unknown"
 
 _logger: Final = logging.getLogger("tidelog.engine")
 
@@ -38,19 +43,34 @@ def describe_open(found: Sequence[OpenTransaction]) -> str:
 
 def advice_for(found: Sequence[OpenTransaction]) -> str:
     """How to end the transactions."""
+    command = f"{suggest('end-transactions')} as an administrator of Kafka"
+    if not any(each.is_hanging for each in found):
+        return (
+            "Let its producer commit, or restart that producer. If the transaction outlasts that, run"
+            f" {command}. More workers or engines do not help."
+        )
+    return (
+        f"Kafka has forgotten a transaction, as after a crash of a broker. Run {command}. Do not abort the"
+        " transaction with Kafka's own tool, because its other partitions may have committed it."
+    )
+
+
+def describe_left(found: Sequence[OpenTransaction]) -> str:
+    """What to do about the transactions that `tidelog end-transactions` has not ended."""
     hanging = [each for each in found if each.is_hanging]
     if not hanging:
         return (
-            "Let its producer commit, or restart that producer. If the transaction outlasts that, look for it"
-            " with `find-hanging` of kafka-transactions.sh. More workers or engines do not help."
+            f"Readers still wait, because {describe_open(found)}. It is not known to hang: its producer may"
+            f" still end it, or this user may not describe it ({TRANSACTION_RUNBOOK})."
         )
     (topic, partition), offset, *_ = hanging[0]
     where = ("--topic", topic, "--partition", str(partition), "--start-offset", str(offset))
     abort = suggest_words("kafka-transactions.sh", "--bootstrap-server", "BROKER", "abort", *where)
-    others = " Do the same for each one that its `find-hanging` lists." if len(hanging) > 1 else ""
     return (
-        "Kafka has forgotten a transaction, as after a power failure, so no restart ends it."
-        f" Run {abort}.{others}"
+        f"The topic {TRANSACTION_STATE} does not prove the outcome of the transaction in"
+        f" {topic}[{partition}], or this user may not describe that topic. If an administrator gets this"
+        f" error too, the last resort is {abort}. That loses the transaction's records in this partition,"
+        f" even if its other partitions have committed it, so read {_UNKNOWN_RUNBOOK} first."
     )
 
 
@@ -65,6 +85,35 @@ async def holding_jobs(
         seconds,
         lambda tp: tp.partition in partitions or tp.topic == topics.replies,
     )
+
+
+async def check_abort_has_ended(log: Log, topics: Topics, partition: int) -> None:
+    """Raise `LogUnavailable` if the aborted last transaction of a partition's engine may still be open.
+
+    Kafka ends all open records of a producer with its next marker. So if the marker of an abort was lost,
+    the next owner's first commit would publish replies and messages of decisions that never took effect.
+    Call this after the fence, and before the first write.
+    """
+    outputs = [topics.links, topics.replies, topics.rejects]
+    found = await log.open_transactions(outputs, _COMMIT_SECONDS)
+    # With the ACLs of an engine, the brokers do not name the producers of all these topics.
+    suspects = {each.tp for each in found if each.is_hanging or each.transactional_id is None}
+    if not suspects or not await _ends_with_abort(log, TopicPartition(topics.state, partition)):
+        return
+    if found := await log.open_transactions(outputs, LONG_SECONDS, suspects.__contains__):
+        raise LogUnavailable(
+            f"The last transaction of partition {partition} was aborted, but {describe_open(found)}."
+            f" {advice_for(found)} See {TRANSACTION_RUNBOOK}."
+        )
+
+
+async def _ends_with_abort(log: Log, state: TopicPartition) -> bool:
+    """Whether there are records after the last committed one."""
+    last = (await newest_records(log, [state], timeout=LOG_TIMEOUT)).get(state)
+    begin = None if last is None else last.offset + 1
+    end = await log.end_offset(state, Isolation.UNCOMMITTED)
+    async with aclosing(scan(log, state, end, begin=begin, isolation=Isolation.UNCOMMITTED)) as parts:
+        return await anext(parts, None) is not None
 
 
 class TransactionWatch:

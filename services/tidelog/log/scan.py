@@ -21,9 +21,14 @@ _NO_PROGRESS_SECONDS: Final = 25.0
 
 
 async def scan(
-    log: Log, source: TopicPartition, end: int, *, begin: int | None = None
+    log: Log,
+    source: TopicPartition,
+    end: int,
+    *,
+    begin: int | None = None,
+    isolation: Isolation = Isolation.COMMITTED,
 ) -> AsyncGenerator[tuple[list[Record], int]]:
-    """Yield the committed records of a partition in lists, each with the offset after it.
+    """Yield the records of a partition in lists, each with the offset after it.
 
     Use `contextlib.aclosing` if you may stop before the end.
 
@@ -32,6 +37,7 @@ async def scan(
         source: the partition.
         end: the offset to stop at.
         begin: the offset to start at, or the next one that still exists. Default: the start of the partition.
+        isolation: whether to leave out the records of aborted transactions.
 
     Raises:
         LogUnavailable: the position did not advance for 25 seconds.
@@ -39,7 +45,7 @@ async def scan(
     """
     start = await log.start_offset(source)
     first = start if begin is None else max(start, begin)
-    reader = await log.reader({source: first}, Isolation.COMMITTED)
+    reader = await log.reader({source: first}, isolation)
     try:
         progress = time.monotonic()
         while (before := reader.position(source)) < end:

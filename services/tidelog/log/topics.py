@@ -26,7 +26,8 @@ INPUT_RETENTIONS = tuple(days * 24 * _HOUR for days in (89, 29, 13))
 """The retention of these topics on Kafka: the first that the cluster accepts. It is finite, so that they
 stay bounded if no engine trims them. Each is a day below a usual limit of clusters, which also tells it from
 the round numbers that operators choose."""
-KAFKA_TOPICS = ("__transaction_state", "__consumer_offsets")
+TRANSACTION_STATE = "__transaction_state"
+KAFKA_TOPICS = (TRANSACTION_STATE, "__consumer_offsets")
 """The topics in which Kafka's coordinators keep their state."""
 NEVER_FLUSH = 2**63 - 1
 """The default of `flush.messages`."""

@@ -11,7 +11,7 @@ from tests.log.conformance.cluster import KafkaCluster
 from tests.log.kafka.refuser import Refuser
 from tests.log.kafka.second_broker import SecondBroker
 from tests.providers.kafka import GivenBroker
-from tests.providers.kafka_broker import Broker
+from tests.providers.kafka_broker import Broker, JavaBroker
 from tests.providers.kafka_cluster import Cluster, running_cluster
 
 from tidelog.log.port import Log
@@ -32,6 +32,15 @@ async def shaky_cluster(own_kafka: Broker) -> AsyncIterator[KafkaCluster]:
     cluster = KafkaCluster(own_kafka.address)
     yield cluster
     await cluster.close()
+
+
+@pytest.fixture
+def broker(java, tmp_path):  # noqa: ARG001
+    """A broker whose files the test can damage."""
+    broker = JavaBroker(tmp_path)
+    broker.start()
+    yield broker
+    broker.stop()
 
 
 @pytest.fixture

@@ -124,7 +124,7 @@ repeat-lost
 """
 """Commands that the role `operator` runs. An engine may refuse them; the broker must not."""
 ELSEWHERE = {"engine", "worker", "projector", "observe", "monitor", "up", "check"}
-ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "restore", "mcp"}
+ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "restore", "mcp", "end-transactions"}
 WITHOUT_ACLS = {"demo", "asyncapi", "replay", "erase", "rewrap"}
 """The demonstration has topics of its own, and the others do not use the log."""
 

@@ -12,8 +12,8 @@ from aiokafka import AIOKafkaProducer
 from confluent_kafka.admin import AdminClient, ConfigResource
 from tests.log.conformance.cluster import SECONDS, read_to_end
 from tests.log.kafka.settings import set_on_topic
+from tests.log.kafka.test_lost_markers import end_transactions
 from tests.providers import kafka_jars
-from tests.providers.kafka_broker import JavaBroker
 from tests.providers.waiting import until
 
 from tidelog.admin.doctor.findings import CheckContext, Health
@@ -23,14 +23,6 @@ from tidelog.log.address import open_log
 from tidelog.log.kafka.connection import stop
 from tidelog.log.port import NewRecord
 from tidelog.log.topics import KAFKA_TOPICS
-
-
-@pytest.fixture
-def broker(java, tmp_path):  # noqa: ARG001
-    broker = JavaBroker(tmp_path)
-    broker.start()
-    yield broker
-    broker.stop()
 
 
 def flush_of(address, names):
@@ -83,7 +75,7 @@ async def test_the_open_transaction_ends(broker, topics):
 
 
 @pytest.mark.long
-async def test_an_operator_who_has_chosen_not_to_flush_gets_advice_that_helps(broker, topics):
+async def test_an_operator_who_has_chosen_not_to_flush_gets_advice_that_helps(broker, topics, tmp_path):
     async with await open_log(f"kafka://{broker.address}") as log:
         await log.create_topics(topics.specs(1, 1))
         set_on_topic(broker.address, "__transaction_state", "flush.messages", 100_000)
@@ -95,7 +87,10 @@ async def test_an_operator_who_has_chosen_not_to_flush_gets_advice_that_helps(br
     async with await fail_during_a_transaction(broker, topics) as log:
         (finding,) = with_open("lag", await log.open_transactions(topics.partitioned, 1), [])
         assert finding.health is Health.ERROR
-        command = re.search(r"`kafka-transactions.sh (.*?)`", finding.advice)[1]
+        assert "Run `tidelog end-transactions`" in finding.advice
+        code, output = await end_transactions(topics, tmp_path, log=f"kafka://{broker.address}")
+        assert (code, "its outcome is unknown" in output) == (1, True), output
+        command = re.search(r"`kafka-transactions.sh (.*?)`", output)[1]
         tool = [
             kafka_jars.java(),
             "-cp",

@@ -10,6 +10,7 @@ from tidelog.log.kafka.admin import KafkaAdmin, is_lasting
 from tidelog.log.kafka.clock import read_clock
 from tidelog.log.kafka.connection import Connection, logger, stop
 from tidelog.log.kafka.durability import make_durable
+from tidelog.log.kafka.lost_markers import end_as_decided
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication
 from tidelog.log.kafka.patches.client import BrokerClient
@@ -33,6 +34,7 @@ from tidelog.log.port import (
     TopicDescription,
     TopicPartition,
     TopicSpec,
+    TransactionEnd,
     Writer,
 )
 from tidelog.log.topics import INPUT_RETENTIONS
@@ -176,6 +178,10 @@ class KafkaLog(Log, EpochLog):
         tps = list(filter(where, await self._admin.led_partitions(topics)))
         found = await find_open(self._offsets, tps, seconds) if tps else []
         return await gather(with_producer(self._client, each) for each in found)
+
+    async def end_transaction(self, found: OpenTransaction) -> TransactionEnd:
+        self._check_open()
+        return await end_as_decided(self, self._admin, self._client, found)
 
     async def epoch_end(self, tp: TopicPartition, epoch: int) -> int | None:
         self._check_open()

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from aiokafka.errors import KafkaError
 
@@ -21,6 +21,17 @@ from tidelog.util.clock import gather
 
 _POLL_SECONDS: Final = 0.02
 _DESCRIBE_SECONDS: Final = 3.0
+
+
+class ProducerState(NamedTuple):
+    """What the leader of a partition knows of a producer, as DescribeProducers tells it."""
+
+    id: int
+    epoch: int
+    sequence: int
+    timestamp: int
+    coordinator_epoch: int
+    open_offset: int
 
 
 async def find_open(
@@ -45,10 +56,11 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
             await client.add_topic(found.tp.topic)
             if client.cluster.leader_for_partition(found.tp) is None:  # only the first to add a topic waits
                 await client.force_metadata_update()
-            ids = await _producers_at(client, found)
-            if not ids:
+            producer = await producer_at(client, found)
+            if producer is None:
                 return found
-            found = found._replace(producer_id=ids[0])
+            found = found._replace(producer_id=producer.id)
+            ids = [producer.id]
             brokers = [broker.nodeId for broker in client.cluster.brokers()]
             lists = await gather(client.send(broker, LIST_TRANSACTIONS([], ids)) for broker in brokers)
             for coordinator, listed in zip(brokers, lists, strict=True):
@@ -58,15 +70,16 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
                     ((code, _, state, _, began_ms, _, _, topics),) = described.transactions
                     if not code and found.tp.partition not in dict(topics).get(found.tp.topic, ()):
                         # The coordinator will write no marker here, unless it has just done so.
-                        found = found._replace(is_hanging=await _producers_at(client, found) == ids)
+                        found = found._replace(is_hanging=await producer_at(client, found) == producer)
                     elif state == "Ongoing":
                         found = found._replace(seconds=max(found.seconds, time.time() - began_ms / 1_000))
     return found
 
 
-async def _producers_at(client: BrokerClient, found: OpenTransaction) -> list[int]:
-    """The id of the producer of a transaction, if that is still open and the broker tells."""
+async def producer_at(client: BrokerClient, found: OpenTransaction) -> ProducerState | None:
+    """The producer of a transaction, if that is still open and the broker tells."""
     request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition])])
     response = await client.send(client.cluster.leader_for_partition(found.tp), request)
     ((_, ((*_, producers),)),) = response.topics
-    return [producer_id for producer_id, *_, offset in producers if offset == found.offset]
+    states = (ProducerState(*each) for each in producers)
+    return next((state for state in states if state.open_offset == found.offset), None)

@@ -33,6 +33,7 @@ from tidelog.inspection.origin import (
     state_lost,
 )
 from tidelog.inspection.state_reader import StateReader
+from tidelog.inspection.transactions import check_abort_has_ended
 from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics, TopicWatch, is_another
@@ -166,6 +167,7 @@ async def take_over(
         if origin is not None:
             await _check_state(log, topics, reader, position, origin)
             notes = (await check_ends(log, topics, [partition]))[partition]
+            await check_abort_has_ended(log, topics, partition)
             saved = None if position is None else origin_in(position)
             if saved is not None and is_another(saved.transitions, origin.transitions):
                 _report_loss(notes, _REPLACED_EVENTS % reader.transitions, _AFTER_HISTORY)

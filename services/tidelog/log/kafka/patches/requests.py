@@ -1,4 +1,4 @@
-"""Requests of Kafka's protocol that aiokafka lacks."""
+"""Requests of Kafka's protocol that aiokafka lacks, and the records of a transaction coordinator."""
 
 # mypy: disable-error-code="misc, no-any-unimported"
 # aiokafka has no types, so these classes derive from `Any`.
@@ -255,6 +255,46 @@ class StableOffsetsRequest(Request[_StableOffsetsStruct]):
         """The request in a version that the broker has."""
         return request_struct_class(self._group, self._topics, True)
 
+
+class _MarkersResponse(Response):
+    API_KEY = 27
+    API_VERSION = 1
+    _TOPICS = _structs(name=_COMPACT_TEXT, partitions=_structs(partition=Int32, error_code=Int16))
+    SCHEMA = _flexible(markers=_structs(producer_id=Int64, topics=_TOPICS))
+
+
+class _MarkersStruct(RequestStruct):
+    API_KEY = 27
+    API_VERSION = 1
+    RESPONSE_TYPE = _MarkersResponse
+    SCHEMA = _flexible(
+        markers=_structs(
+            producer_id=Int64, epoch=Int16, is_commit=Boolean, topics=_TOPICS, coordinator_epoch=Int32
+        )
+    )
+
+
+class WriteTxnMarkersRequest(Request[_MarkersStruct]):
+    """Asks the leader of a partition to end a producer's transaction there, as a coordinator does."""
+
+    API_KEY = 27
+
+    def __init__(
+        self, topic: str, partition: int, producer: tuple[int, int], coordinator_epoch: int, *, commit: bool
+    ) -> None:
+        self._marker = (*producer, commit, [(topic, [partition])], coordinator_epoch)
+
+    def build(self, request_struct_class: type[_MarkersStruct]) -> _MarkersStruct:
+        """The request in a version that the broker has."""
+        return request_struct_class([self._marker])
+
+
+_TRANSACTION: Final = (("producer_id", Int64), ("epoch", Int16), ("timeout_ms", Int32), ("state", Int8))
+TRANSACTION_RECORDS: Final = {
+    0: Schema(*_TRANSACTION, ("topics", Array(("name", _TEXT), ("partitions", Array(Int32))))),
+    1: Schema(*_TRANSACTION, ("topics", _TOPICS)),
+}
+"""The first fields of a value in `__transaction_state`, by the version with which the value begins."""
 
 _PRODUCERS: Final = _structs(
     id=Int64, epoch=Int32, sequence=Int32, timestamp=Int64, coordinator_epoch=Int32, open_offset=Int64
