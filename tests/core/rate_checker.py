@@ -11,12 +11,17 @@ from math import inf
 from tidelog.core.evolve import rate_of
 from tidelog.core.state.starts import RecentStarts
 from tidelog_events.identity import QueueName
-from tidelog_events.instants import Instant
+from tidelog_events.instants import SECOND, Instant
 from tidelog_events.limits import Rate
 from tidelog_events.transitions import KeyEvent, KeyRateLimitSet, KeySet, RateLimitSet
 
 Subject = tuple[QueueName, str | None]
 """A key of a queue, or with None the whole queue."""
+
+
+def _counted(rate: Rate) -> int:
+    """The window and its margin."""
+    return rate.window_seconds + (min(rate.window_seconds // 50, SECOND) if rate.burst > 1 else 0)
 
 
 @dataclass(slots=True)
@@ -53,7 +58,7 @@ class RateChecker:
             return inf
         if starts is None or not bucket.rate.is_strict:
             return int(bucket.tokens(now))
-        room = bucket.rate.limit - starts.count(now, bucket.rate.window_seconds)
+        room = bucket.rate.limit - starts.count(now, _counted(bucket.rate))
         return min(int(bucket.tokens(now)), max(room, 0))
 
     def take(self, queue: QueueName, key: str | None, now: Instant) -> None:
@@ -61,7 +66,7 @@ class RateChecker:
         for subject in {(queue, None), (queue, key)}:
             if (bucket := self._bucket(subject, now)) is not None:
                 self._buckets[subject] = replace(bucket, held=bucket.tokens(now) - 1, at=now)
-                starts, window = self._starts.get(subject), bucket.rate.window_seconds
+                starts, window = self._starts.get(subject), _counted(bucket.rate)
                 self._starts[subject] = (
                     RecentStarts.first(now, window) if starts is None else starts.with_start(now, window)
                 )
@@ -102,4 +107,4 @@ class RateChecker:
             held = min(held, before.tokens(now), inf if rate == before.rate else usable + 1)
         self._buckets[subject] = Bucket(rate, held, now)
         if (starts := self._starts.get(subject)) is not None:
-            self._starts[subject] = starts.for_window(now, rate.window_seconds)
+            self._starts[subject] = starts.for_window(now, _counted(rate))

@@ -1,21 +1,18 @@
 """A rate keeps its number in every window, and still serves a backlog (docs/how-to/queues.md#rates)."""
 
 from bisect import bisect_left
-from itertools import combinations, count
+from itertools import combinations
 from random import Random
 
 import pytest
-from tests.core import playing
-from tests.core.stored import StoredPartition, events_without_roster
+from tests.core.rated_queue import RatedQueue
 from tests.torture.rates import Windows
 
 from tidelog.core.changelog import take_changes
-from tidelog.core.decide import decide, fire_timers
 from tidelog.core.state.starts import RecentStarts
 from tidelog_events.fields import read_fields
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.limits import Limits, Rate, strictest
-from tidelog_events.parsing import parse_command
 from tidelog_events.spellings import rate_fields, spell_rate
 from tidelog_events.transitions import Leased
 
@@ -28,80 +25,41 @@ def read(text):
     return read_fields(Rate, rate_fields(text))
 
 
-class Site(StoredPartition):
-    """The queue q, on a clock that the test moves. `keys` has the concurrency key of each job."""
-
-    def __init__(self):
-        super().__init__()
-        self.now = 0
-        self.keys = {}
-        self._numbers = count()
-
-    def do(self, command):
-        return self.see(decide(self.state, parse_command(command), Instant(self.now), (self.state.sequence,)))
-
-    def see(self, decision):
-        events = events_without_roster(decision)
-        self.events += events
-        return [event for event in events if isinstance(event, Leased)]
-
-    def set_rate(self, text, name="rate"):
-        fields = {"limit": None} if text is None else rate_fields(text)
-        self.do({"type": f"set_{name}_limit", "queue": "q", **fields})
-
-    def enqueue(self, number, key=None):
-        for _ in range(number):
-            job_id = f"q/{next(self._numbers)}"
-            self.keys[job_id] = key
-            self.do(playing.enqueue(job_id, concurrency_key=key))
-
-    def run(self, most=500):
-        """Claims jobs, and lets them succeed. Returns their leases."""
-        leases = self.do(playing.claim("q", "w", max_jobs=most))
-        if leases:
-            self.do(playing.report("w", *(playing.success(each.job_id, 1) for each in leases)))
-        return leases
-
-    def wait(self, seconds):
-        self.now += round(seconds * SECOND)
-        self.see(fire_timers(self.state, Instant(self.now)))
-
-
-def change_something(site, chance):
+def change_something(queue, chance):
     text = chance.choice([*STRICT, *STRICT, *WITH_BURST, None, None, None])
     name = chance.choice(["rate", "key_rate"])
     match chance.choice(["override", "override", "own", "declare", "reset", "restart"]):
         case "override":
-            site.set_rate(text, name)
+            queue.set_rate(text, name)
         case "own":
-            site.do(
+            queue.do(
                 {"type": "set_key", "queue": "q", "concurrency_key": "a", "rate": text and rate_fields(text)}
             )
         case "declare":
-            site.do({"type": "declare_limits", "queues": {"q": {name: text and rate_fields(text)}}})
+            queue.do({"type": "declare_limits", "queues": {"q": {name: text and rate_fields(text)}}})
         case "reset":
-            site.do({"type": "reset_limits", "queue": "q"})
+            queue.do({"type": "reset_limits", "queue": "q"})
         case "restart":
-            site.commit()
-            site.restart()
+            queue.commit()
+            queue.restart()
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_no_window_holds_more_than_the_number_through_changes_and_takeovers(seed):
-    chance, site = Random(seed), Site()  # noqa: S311
-    site.set_rate(chance.choice(STRICT), chance.choice(["rate", "key_rate"]))
+    chance, queue = Random(seed), RatedQueue()  # noqa: S311
+    queue.set_rate(chance.choice(STRICT), chance.choice(["rate", "key_rate"]))
     started = 0
     for _ in range(150):
-        site.enqueue(chance.choice([1, 4]), chance.choice(KEYS))
+        queue.enqueue(chance.choice([1, 4]), chance.choice(KEYS))
         for _ in range(chance.choice([0, 0, 0, 1, 2])):
-            change_something(site, chance)
-        started += len(site.run(chance.choice([1, 5, 50])))
-        site.wait(chance.choice([0, 0.01, 0.1, 0.3, 1, chance.random()]))
+            change_something(queue, chance)
+        started += len(queue.run(chance.choice([1, 5, 50])))
+        queue.wait(chance.choice([0, 0.01, 0.1, 0.3, 1, chance.random()]))
     windows = Windows()
-    for event in site.events:
+    for event in queue.events:
         windows.see_setting(event)
         if isinstance(event, Leased):
-            assert list(windows.check(event, site.keys[event.job_id])) == []
+            assert list(windows.check(event, queue.keys[event.job_id])) == []
     assert started > 20
 
 
@@ -111,13 +69,13 @@ def most_in_a_window(times, window):
 
 def starts_of_a_backlog(text, name, claim_seconds, windows):
     """When jobs start if a worker claims again `claim_seconds` after a grant, and otherwise waits for one."""
-    rate, site, times = read(text), Site(), []
-    site.set_rate(text, name)
-    site.enqueue(rate.limit * windows + 1, "a")
-    while site.now < windows * rate.window_seconds:
-        times += [site.now] * len(site.run())
-        site.wait(claim_seconds)
-        site.wait((site.state.queue("q").next_grant(Instant(site.now)) - site.now) / SECOND)
+    rate, queue, times = read(text), RatedQueue(), []
+    queue.set_rate(text, name)
+    queue.enqueue(rate.limit * windows + 1, "a")
+    while queue.now < windows * rate.window_seconds:
+        times += [queue.now] * len(queue.run())
+        queue.wait(claim_seconds)
+        queue.wait((queue.state.queue("q").next_grant(Instant(queue.now)) - queue.now) / SECOND)
     return times
 
 
@@ -132,6 +90,14 @@ def test_a_backlog_gets_its_rate_and_no_more(text, windows, name):
     assert len(times) >= 0.95 * rate.limit * windows
 
 
+@pytest.mark.parametrize(("text", "delay"), [("20/s", 0.02), ("10/min", 1), ("100/min", 1)])
+def test_no_window_holds_more_if_some_handlers_begin_a_little_late(text, delay):
+    rate = read(text)
+    times = starts_of_a_backlog(text, "rate", 0, 3)
+    begins = sorted(at + round(delay * SECOND) if at < rate.window_seconds else at for at in times)
+    assert most_in_a_window(begins, rate.window_seconds) == rate.limit
+
+
 def test_a_backlog_gets_2000_starts_a_second():
     times = starts_of_a_backlog("2000/s", "rate", 0.037, 3)
     assert most_in_a_window(times, SECOND) == 2_000
@@ -143,54 +109,54 @@ def test_a_backlog_gets_2000_starts_a_second():
     [("1/min", 1), ("2/s", 1), ("5/min", 4), ("10/min", 7), ("100/min", 7), ("500/d", 31), ("100/s", 31)],
 )
 def test_a_few_jobs_start_at_once_after_a_quiet_time(text, at_once):
-    site = Site()
-    site.set_rate(text)
+    queue = RatedQueue()
+    queue.set_rate(text)
     for _ in range(2):
-        site.enqueue(40)
-        assert len(site.run()) == at_once
-        site.wait(86_400)
+        queue.enqueue(40)
+        assert len(queue.run()) == at_once
+        queue.wait(86_400)
 
 
 @pytest.mark.parametrize("name", ["rate", "key_rate"])
 @pytest.mark.parametrize("between", [None, "1/s", "1000/s burst 1000"])
 def test_an_override_forgets_no_start_of_the_rate_that_follows_it(between, name):
-    site = Site()
-    site.set_rate("8/h", name)
-    site.enqueue(7, "a")
-    assert len(site.run()) == 7
-    site.set_rate(between, name)
-    site.wait(3_000)
-    site.commit()
-    site.restart()
-    site.set_rate("8/h", name)
-    site.enqueue(9, "a")
-    site.wait(599)
-    assert len(site.run()) == 1
-    assert site.state.queue("q").next_grant(Instant(site.now)) == 3_600 * SECOND
+    queue = RatedQueue()
+    queue.set_rate("8/h", name)
+    queue.enqueue(7, "a")
+    assert len(queue.run()) == 7
+    queue.set_rate(between, name)
+    queue.wait(3_000)
+    queue.commit()
+    queue.restart()
+    queue.set_rate("8/h", name)
+    queue.enqueue(9, "a")
+    queue.wait(599)
+    assert len(queue.run()) == 1
+    assert queue.state.queue("q").next_grant(Instant(queue.now)) == 3_601 * SECOND
 
 
 @pytest.mark.parametrize("name", ["rate", "key_rate"])
 def test_a_removed_rate_holds_no_job_back_and_leaves_nothing_behind(name):
-    site = Site()
-    site.do({"type": "set_key", "queue": "q", "concurrency_key": "b", "rate": rate_fields("1/s")})
-    site.set_rate("1/min", name)
-    site.enqueue(9, "a")
-    assert len(site.run()) == 1
-    site.set_rate(None, name)
-    site.wait(30)
-    assert len(site.run()) == 8
-    site.wait(30)
-    assert not site.state.key_buckets
+    queue = RatedQueue()
+    queue.do({"type": "set_key", "queue": "q", "concurrency_key": "b", "rate": rate_fields("1/s")})
+    queue.set_rate("1/min", name)
+    queue.enqueue(9, "a")
+    assert len(queue.run()) == 1
+    queue.set_rate(None, name)
+    queue.wait(30)
+    assert len(queue.run()) == 8
+    queue.wait(30)
+    assert not queue.state.key_buckets
 
 
 def test_a_repeated_rate_for_each_key_writes_the_entry_of_no_key():
-    site = Site()
-    site.set_rate("10/min", "key_rate")
-    site.enqueue(1, "a")
-    site.run()
-    site.commit()
-    site.set_rate("10/min", "key_rate")
-    assert [change.key for change in take_changes(site.state)] == ["q"]
+    queue = RatedQueue()
+    queue.set_rate("10/min", "key_rate")
+    queue.enqueue(1, "a")
+    queue.run()
+    queue.commit()
+    queue.set_rate("10/min", "key_rate")
+    assert [change.key for change in take_changes(queue.state)] == ["q"]
 
 
 def test_the_starts_of_a_busy_rate_take_little_memory_even_under_a_shorter_window():
@@ -220,12 +186,12 @@ def test_the_rate_of_several_declarations(declared, in_effect):
 def test_two_declarations_keep_the_number_of_each_strict_one():
     for texts in combinations([*STRICT, *WITH_BURST], 2):
         in_effect = strictest([Limits(rate=read(each)) for each in texts]).rate
-        site, times = Site(), []
-        site.set_rate(spell_rate(in_effect))
-        site.enqueue(40)
+        queue, times = RatedQueue(), []
+        queue.set_rate(spell_rate(in_effect))
+        queue.enqueue(40)
         while len(times) < 35:
-            times += [site.now] * len(site.run())
-            site.now = site.state.queue("q").next_grant(Instant(site.now)) or site.now
+            times += [queue.now] * len(queue.run())
+            queue.now = queue.state.queue("q").next_grant(Instant(queue.now)) or queue.now
         for rate in (read(each) for each in texts if each in STRICT):
             assert most_in_a_window(times, rate.window_seconds) <= rate.limit, texts
 

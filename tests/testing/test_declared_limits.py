@@ -53,7 +53,7 @@ def test_an_override_without_a_burst_keeps_its_number_in_every_window(app, rate)
     with SyncHarness(app) as h:
         h.set_rate_limit("mail", **rate)
         seconds = started(h, "a" * 12)
-    assert (seconds[9] < 60, seconds[10]) == (True, 60)
+    assert (seconds[9] < 60, seconds[10]) == (True, 61)
 
 
 def test_a_whole_rate_takes_no_window_beside_it(app):

@@ -102,7 +102,7 @@ class Story:
     def set_queue(self):
         pick = self.chance.choice
         # All rates gain a token in three seconds, so a change leaves none that is complete between two looks.
-        limit, window = pick([(1, 3), (3, 9)])
+        limit, window = pick([(1, 3), (2, 6)])
         rate = {"limit": pick([limit, limit, None]), "window_seconds": window, "burst": pick([1, 2])}
         commands = [
             playing.pause(QUEUE, actor=pick(["ann", "bob"]), duration_seconds=pick([None, 4, 9])),

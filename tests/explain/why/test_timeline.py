@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+from tests.core.rated_queue import RatedQueue
 from tests.explain.why.story import QUEUE, START, Story
 
 from tidelog import App, Debounce, Retry, Snooze
@@ -23,6 +25,21 @@ def test_the_parts_are_what_the_core_saw():
             story.check(account(span, QueuePast(START, QueueRow(queue=QUEUE, partition=0)), story.now))
             kinds |= {kind for _, kind, _ in story.truth[job.job_id]}
     assert kinds == set(TimeKind) - {"unknown", "unique_key"}
+
+
+@pytest.mark.parametrize("name", ["rate", "key_rate"])
+def test_a_wait_for_a_full_window_is_one_for_the_rate(name):
+    queue = RatedQueue()
+    queue.set_rate("8/min", name)
+    queue.enqueue(9, "a")
+    for seconds in (7.5, 53.5, 0):
+        assert queue.run()
+        queue.wait(seconds)
+    span = Span(queue.state.jobs["q/8"])
+    for event in queue.events:
+        span.add(event)
+    timeline = account(span, QueuePast(0, QueueRow(queue="q", partition=0)), queue.now)
+    assert [(part.kind, part.microseconds) for part in timeline.before] == [(name, 61_000_000)]
 
 
 async def test_rates_under_a_backlog_and_gaps(session, monkeypatch):

@@ -1,13 +1,16 @@
 """What the limits of a queue allow: an exact token bucket, and the demand (docs/how-to/queues.md)."""
 
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import msgspec
 
 from tidelog.core.state.starts import RecentStarts
-from tidelog_events.instants import Instant, Micros
+from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.limits import Rate, strict_burst
 from tidelog_events.wire import Message
+
+_MARGIN_PERCENT: Final = 2
+_MAX_MARGIN: Final = SECOND
 
 
 class TokenBucket(Message, omit_defaults=True):
@@ -45,7 +48,7 @@ class TokenBucket(Message, omit_defaults=True):
 
     def succeed(self, previous: TokenBucket, *, keeps_tokens: bool) -> None:
         """Let a new bucket count the starts of the one that it replaces, and perhaps hold no more tokens."""
-        self.starts = previous.starts and previous.starts.for_window(self.at, self.window)
+        self.starts = previous.starts and previous.starts.for_window(self.at, self._counted)
         if not keeps_tokens:
             return
         kept = previous._units_at(self.at)
@@ -62,11 +65,21 @@ class TokenBucket(Message, omit_defaults=True):
     def _is_strict(self) -> bool:
         return self.burst == strict_burst(self.limit, self.window)
 
+    @property
+    def _counted(self) -> Micros:
+        """For how long a start counts.
+
+        Handlers begin after a delay that varies, so a burst could reach a service within the window of the
+        burst before it. A margin prevents that. Jobs that start one by one need none.
+        """
+        margin = 0 if self.burst == 1 else min(self.window * _MARGIN_PERCENT // 100, _MAX_MARGIN)
+        return Micros(self.window + margin)
+
     def tokens(self, now: Instant) -> int:
         """How many jobs may be granted now."""
         tokens = self._units_at(now) // self.window
         if tokens > 0 and self.starts is not None and self._is_strict:
-            return min(tokens, max(self.limit - self.starts.count(now, self.window), 0))
+            return min(tokens, max(self.limit - self.starts.count(now, self._counted), 0))
         return tokens
 
     def next_token(self, now: Instant) -> Instant:
@@ -74,7 +87,7 @@ class TokenBucket(Message, omit_defaults=True):
         missing = max(self.window - self._units_at(now), 0)
         refilled = Instant(now - (-missing // self.limit))
         if self.starts is not None and self._is_strict:
-            return self.starts.below(self.limit, refilled, self.window)
+            return self.starts.below(self.limit, refilled, self._counted)
         return refilled
 
     @property
@@ -92,9 +105,9 @@ class TokenBucket(Message, omit_defaults=True):
         self.units = self._units_at(now) - self.window
         self.at = now
         if self.starts is None:
-            self.starts = RecentStarts.first(now, self.window)
+            self.starts = RecentStarts.first(now, self._counted)
         else:
-            self.starts = self.starts.with_start(now, self.window)
+            self.starts = self.starts.with_start(now, self._counted)
 
 
 def demand(running: int, startable: int, *, paused: bool, limit: int | None, tokens: int | None) -> int:
