@@ -177,4 +177,5 @@ nav:
       - adr/0026-unset-fields-are-stored-in-the-value.md
       - adr/0027-what-was-sent-first-is-decided-first.md
       - adr/0028-the-log-knows-workers-and-job-types.md
+      - adr/0029-a-run-covers-the-changes-of-a-debounce.md
       - adr/0030-a-strict-rate-counts-its-starts.md

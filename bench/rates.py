@@ -21,6 +21,8 @@ _QUEUE = QueueName("q")
 _BACKLOGS = {"2/s": 100, "10/min": 100, "100/min": 20, "500/d": 10, "2000/s": 20}
 """The rates, and for how many windows each is measured."""
 _WORKERS = 4
+_BUSY_STARTS = 50
+"""More starts in a window take no more memory."""
 
 
 def _state(command: str, rate: str) -> PartitionState:
@@ -77,13 +79,13 @@ def memory(keys: int, times: Iterable[int]) -> str:
     return f"{used / 1e6:.0f} MB of memory, {stored / 1e6:.0f} MB of entries"
 
 
-def main(keys: int = 100_000, round_trip: float = 0.1, busy_starts: int = 50) -> None:
+def main(keys: int = 100_000, busy_keys: int = 20_000, round_trip: float = 0.1) -> None:
     """Measure the throughput of backlogs, and the memory of keys."""
     for rate, windows in _BACKLOGS.items():
         typer.echo(f"{rate:8} {backlog(rate, windows, round_trip)}")
     typer.echo(f"{keys:,} keys with one start: {memory(keys, [0])}")
-    times = (number * 60 * SECOND // busy_starts for number in range(busy_starts))
-    typer.echo(f"{keys:,} keys with {busy_starts} starts in a minute: {memory(keys, times)}")
+    times = (number * 60 * SECOND // _BUSY_STARTS for number in range(_BUSY_STARTS))
+    typer.echo(f"{busy_keys:,} keys with {_BUSY_STARTS} starts in a minute: {memory(busy_keys, times)}")
 
 
 if __name__ == "__main__":
