@@ -9,12 +9,13 @@ import pytest
 from msgspec.structs import replace
 from tests.events.samples import TRANSITIONS
 
-from tidelog.explain.whatif.recording import Recorder, Recording, initial_settings
+from tidelog.explain.whatif.recording import RateChange, Recorder, Recording, initial_settings
 from tidelog.explain.why import TimeKind
 from tidelog.explain.why.accounting import Span, account
 from tidelog_events import transitions as events
 from tidelog_events.codec import decode_transition
 from tidelog_events.instants import SECOND
+from tidelog_events.parsing import parse_command
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.wire import to_wire
@@ -124,8 +125,9 @@ def test_what_if_follows_each_setting_of_a_queue(name):
     ((_, command),) = recording_of([event]).settings
     for field in own:
         assert getattr(command, field) == getattr(event, field), f"whatif/recording.py ignores {field}"
-    if "keeps_tokens" in own:  # a period begins with full buckets
-        ((_, command),) = recording_of([replace(event, keeps_tokens=False)]).settings
+    if isinstance(event, RateChange):  # it stays an event, but a period begins with commands
+        rate = {field: to_wire(event)[field] for field in ("limit", "window_seconds", "burst")}
+        command = parse_command({"type": event.AUDIT.action, "queue": event.queue, **rate})
     changes = Changes({})
     changes.add(event)
     assert (START, command) in initial_settings(START, changes.queues[event.queue])
