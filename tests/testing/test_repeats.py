@@ -18,6 +18,7 @@ from tidelog import (
     StrictContext,
     Workflow,
 )
+from tidelog.encryption import Encryption, Keys
 from tidelog.explain.why.ending import cancelled_because
 from tidelog.testing import SyncHarness
 from tidelog_events.identity import partition_of
@@ -174,6 +175,53 @@ def test_a_batch_does_not_succeed_without_a_member_whose_sender_got_no_reply(h):
         h.client.send(invoice.job(1), key="taken", member_of=batch.job_id)
     h.run_due()
     assert h.job(batch.job_id).terminal_cause == "member-failure:Cancelled"
+
+
+def test_a_batch_does_not_succeed_without_a_member_whose_parent_is_unknown(h):
+    with h.client.batch(site_map.job()) as batch:
+        h.client.send(reindex.job("1"), parents=["billing/missing"], member_of=batch.job_id)
+    h.run_due()
+    assert h.job(batch.job_id).terminal_cause == "member-failure:Cancelled"
+
+
+@pytest.mark.parametrize("refused_job", ["the member", "its parent"])
+def test_the_batch_of_a_workflow_does_not_succeed_without_a_member(h, refused_job):
+    h.enqueue(reindex.job("1"), delay=60)
+    workflow = Workflow("import")
+    batch_id = workflow.add("map", site_map.job(), batch=True)
+    if refused_job == "the member":
+        workflow.add("member", reindex.job("1"), member_of="map")
+    else:
+        workflow.add("parent", reindex.job("1"))
+        workflow.add("member", thumbnail.job("1"), after="parent", member_of="map")
+    with pytest.raises(BatchIncomplete):
+        h.client.start_workflow(workflow)
+    h.run_due()
+    assert h.job(batch_id).terminal_cause == "member-failure:Cancelled"
+
+
+def test_a_sender_that_closes_its_own_batch_may_leave_a_refused_member_out(h):
+    h.enqueue(reindex.job("1"), delay=60)
+    with h.client.batch(site_map.job(), workflow_id="import:1") as batch, pytest.raises(Conflict):
+        batch.enqueue(reindex.job("1"))
+    assert h.result(batch.job_id) == []
+
+
+def test_a_page_may_link_to_itself_if_payloads_are_encrypted():
+    secret = App(encryption=Encryption(Keys({"one": bytes(32)}, current="one")))
+
+    @secret.job("visit", key="page-{page}")
+    async def visit(ctx: JobContext, page: int) -> int:
+        for link in (1, 2):
+            ctx.follow_up(visit.job(link), same_batch=True)
+        return page
+
+    report = secret.job("report")(lambda: "done")
+    with SyncHarness(secret) as harness:
+        with harness.client.batch(report.job()) as batch:
+            batch.enqueue(visit.job(1))
+        assert harness.result(batch.job_id) == "done"
+        assert len(harness.jobs()) == 3
 
 
 def test_the_program_of_a_purged_batch_can_run_again(h):

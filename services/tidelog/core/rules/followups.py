@@ -206,7 +206,7 @@ def _why_no_repeat(
         return None
     return (
         f"{job_id} has asked for a follow-up with its own id. To start another round, pass key=False, or put "
-        "the round into the key"
+        "the round into the key. If it is the same work, as for a page that links to itself, leave it out"
     )
 
 

@@ -1,4 +1,4 @@
-"""Leaves a Cancelled job in place of a refused one whose sender cannot be told (docs/how-to/keys.md#repeats).
+"""Leaves a Cancelled job in place of a refused one whose sender cannot react (docs/how-to/keys.md#repeats).
 
 Without it, the batch or the workflow of the refused job would succeed although work is missing.
 """
@@ -10,6 +10,20 @@ from tidelog.core.state.entities import Job
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId, Sequence, WorkerId, follow_up_key
+from tidelog_events.workflow_record import name_in_workflow
+
+
+def keep_place_of_member(decision: Decision, command: Enqueue, reason: str) -> None:
+    """Leave a placeholder for a refused member, if its sender will close the batch without knowing of that.
+
+    Either the sender gets no reply, or it starts a workflow, and has sent the close already.
+    """
+    batch_id, workflow_id = command.member_of, command.workflow_id
+    if batch_id is None or not may_join(decision, batch_id, None):
+        return
+    starts_workflow = workflow_id is not None and name_in_workflow(workflow_id, batch_id) is not None
+    if command.reply_to is None or starts_workflow:
+        leave_placeholder(decision, command, reason, decision.state.jobs[batch_id].enqueue_sequence)
 
 
 def leave_placeholder(
