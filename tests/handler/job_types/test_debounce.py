@@ -3,18 +3,21 @@
 # ruff: noqa: ARG001, ARG005  the declarations need the arguments that their handlers ignore
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
 from tidelog import (
     App,
     Debounce,
+    Emitted,
     GiveUp,
     InvalidCommand,
     JobContext,
     JobFailed,
     NewJob,
     Retry,
+    Settings,
     Snooze,
     StrictContext,
     Workflow,
@@ -177,6 +180,43 @@ def test_waiters_and_dependents_get_the_run_after_a_thousand_changes():
         assert [h.result(each, timeout=20_000) for each in (late, early)] == [1_000, 1_000]
         h.advance(5)
         assert h.jobs(queue="default") == []
+
+
+@pytest.mark.parametrize("is_broken", [False, True], ids=["paused", "dead letter"])
+def test_the_changes_behind_a_stuck_job_do_not_pile_up(is_broken):
+    app, index, read = indexer()
+    with SyncHarness(app, retention=Settings()) as h:
+        h.pause("default")
+        changes = [h.enqueue(index(revision)) for revision in range(50)]
+        dependent = h.enqueue(read(changes[20]), parents=[changes[20]])
+        run = h.enqueue(index(-1 if is_broken else 50))
+        if is_broken:
+            h.resume("default")
+        h.advance(timedelta(days=7))
+        assert {job.job_id for job in h.jobs(queue="default")} == {changes[0], changes[20], run}
+        h.resume("default")
+        assert h.wait(changes[20]).job_id == run
+        assert h.wait(dependent).state == ("Cancelled" if is_broken else "Succeeded")
+
+
+def test_a_follower_of_a_change_gets_the_run_and_can_resume_at_each_update():
+    app = App()
+
+    @app.job("render", debounce=DEBOUNCE, emits=int)
+    def render(ctx: JobContext, customer: str, revision: int) -> None:
+        ctx.emit(revision)
+
+    with SyncHarness(app) as h:
+        first, updates = h.enqueue(render.job("ann", 1)), []
+        for revision in (2, 3):
+            updates.append(next(iter(h.follow(first))))
+            h.enqueue(render.job("ann", revision))
+        assert [update.state for update in updates] == ["Scheduled", "Scheduled"]
+        for after in (None, *(update.cursor for update in updates)):
+            rest = list(h.follow(first, after=after))
+            [emitted] = [update for update in rest if isinstance(update, Emitted)]
+            assert (emitted.values, rest[-1].state) == ([3], "Succeeded")
+        assert [update.state for update in h.follow(first, after=emitted.cursor)] == ["Succeeded"]
 
 
 def test_a_call_gets_the_output_of_a_later_change():

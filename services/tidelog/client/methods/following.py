@@ -46,6 +46,8 @@ class FollowMethods(ClientBase):
     ) -> AsyncIterator[Emitted | Withdrawn | JobStatus]:
         """Yield the values that a job emits, their withdrawals and the job's status, until the job has ended.
 
+        If a debounce replaces the job, it continues with the job that covers this change.
+
         Example:
             ```python
             job_id = await client.enqueue(add.job(2, 3))
@@ -110,6 +112,10 @@ class _Follower:
         self._last_update_at = reads.seconds()
         while True:
             job = self._newer_row_of(job, news)
+            if (run_id := await self._covering_job(job)) is not None:
+                job, news = await self._continue_with(run_id)
+                key = Envelope.of_payload(job.payload or b"")
+                continue
             await self._check_not_erased(key)
             for part in news.parts:
                 if (update := await self._update_of(part, job)) is not None:
@@ -134,6 +140,21 @@ class _Follower:
         if news.job is None or news.job.enqueue_sequence != job.enqueue_sequence:
             raise JobPurged(self._job_id)
         return news.job
+
+    async def _covering_job(self, job: FollowedJob) -> JobId | None:
+        """The job that covers this one, if that is a replaced change of a debounce."""
+        if job.state is not JobState.CANCELLED or job.attempt > 0:
+            return None
+        model = await self._reads.showing(Writes.NONE, timeout=self._timeout)
+        return await model.covering_job(self._job_id)
+
+    async def _continue_with(self, run_id: JobId) -> tuple[FollowedJob, JobNews]:
+        """Follow the job that covers a change. A replaced change has no values, so none are withdrawn."""
+        self._job_id = run_id
+        run, news = await self._first_news(self._timeout)
+        if self._after is not None and self._after.lease < run.enqueue_sequence:
+            self._after = None  # the cursor is that of another change of this burst
+        return run, news
 
     async def _check_not_erased(self, key: Envelope | None) -> None:
         if key is not None and self._client.codec.cipher is not None:

@@ -99,12 +99,13 @@ class Bursts:
     def keeps(self, job: Job) -> bool:
         """Whether its burst keeps an ended job from being purged.
 
-        Dependents keep the first change and the run. The run keeps the changes as long as it exists, but
-        against a purge by hand only until it has ended.
+        Dependents keep the first change and the run. The run keeps the first change as long as it exists,
+        but against a purge by hand only until it has ended. No other change is kept, since a stuck job may
+        cover millions.
         """
-        if job.first_change is None:
+        if job.first_change is None or not job.links_burst:
             return False
-        if job.links_burst and job.first_change.sequence in self._parents:
+        if job.first_change.sequence in self._parents:
             return True
         run = self.run_of(job)
         return run is not None and not (job.purge_requested and run.state.is_terminal)

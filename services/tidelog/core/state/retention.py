@@ -261,9 +261,9 @@ class RetainedJobs:
         """Let the next timers look at the members that a batch has kept past their retention time."""
         self._released.extend(self._kept_members.pop(batch.job_id, ()))
 
-    def release_changes(self, run: Job) -> None:
-        """Let the next timers look at the changes that a run has kept past their retention time."""
-        self._released.extend(self.bursts.release(run))
+    def release_burst(self, job: Job) -> None:
+        """Let the next timers look at the jobs that a job's burst has kept past their retention time."""
+        self._released.extend(self.bursts.release(job))
 
     # Repairs
 
