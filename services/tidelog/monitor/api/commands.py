@@ -275,8 +275,10 @@ async def _enqueue_fields(
     """
     fields = read_fields(Enqueue, job)
     if fields.get("job_id") is None:
-        queue, fields["provisional"] = fields.get("queue"), ["key"]
-        if queue is None and isinstance(wire_name := fields.get("wire_name"), str):
+        given = check_command(Enqueue, **fields)  # so that a malformed job waits for no lookup
+        queue, wire_name = given.queue, given.wire_name
+        fields["provisional"] = ["key"]
+        if queue is None:
             if (declaration := await connections.job_types.find(wire_name, None)) is not None:
                 queue = declaration.queue
             elif access.grants.allows_job_type(Scope.ENQUEUE, None, wire_name):
