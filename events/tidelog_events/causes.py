@@ -134,6 +134,22 @@ def is_erasure(cause: str | None) -> bool:
     return cause is not None and cause.startswith("its data key ") and cause.endswith(" was erased")
 
 
+_CHANGED_VALUE: Final = (
+    "as it was sent, but a validator changes that value. Enqueue the job again with the value that the "
+    "validator returns"
+)
+
+
+def changed_by_validator(option: str, job_type: str, name: str) -> str:
+    """The terminal cause of a job that was quarantined because an option came from an unvalidated value."""
+    return f"the {option} of {job_type} came from {name} {_CHANGED_VALUE}"
+
+
+def is_changed_by_validator(cause: str | None) -> bool:
+    """Whether a terminal cause was written by `changed_by_validator`."""
+    return cause is not None and cause.endswith(_CHANGED_VALUE)
+
+
 _HANGS: Final = ", and its handler did not stop"
 HANGING_PATTERN: Final = f"TimedOut: %{_HANGS}."
 """Matches the error of an attempt whose handler hangs, with SQL's LIKE. A partial index has the same text."""

@@ -17,7 +17,7 @@ from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.util.shell import suggest
 from tidelog.values.codec import ValueCodec
 from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
-from tidelog_events.causes import data_key_erased
+from tidelog_events.causes import data_key_erased, is_changed_by_validator
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import CommandId, JobId
 from tidelog_events.instants import Instant, from_datetime
@@ -106,6 +106,8 @@ async def _obstacle(job: JobRecord, model: ReadModel) -> str | None:
         return "it is a batch, and a copy would have no members"
     if job.signal is not None:
         return "it has waited for a signal, which a copy would not get"
+    if is_changed_by_validator(job.terminal_cause):  # a copy would get the wrong keys unchecked
+        return job.terminal_cause
     if job.state in REQUEUEABLE_STATES and Undos.of(await model.steps(job.job_id)).pending:
         return f"its undos have not run. Use {suggest('cancel', job.job_id)}, and wait until it is Cancelled"
     return None

@@ -11,6 +11,7 @@ from tidelog.client.invalid import InvalidCommand
 from tidelog.handler.signature import DefinitionError, HandlerSignature, InvalidArguments, PayloadUndecodable
 from tidelog.handler.templates import Template
 from tidelog.handler.value_places import ValuePlace, has_validators, text_at
+from tidelog_events.causes import changed_by_validator
 from tidelog_events.declarations import DeclaredDebounce, JobTypeDeclaration
 from tidelog_events.declared_options import KEY_OPTIONS, TextOf, declared_options, find_changed_value
 from tidelog_events.identity import DEFAULT_QUEUE, QueueName
@@ -114,10 +115,7 @@ class DeclaredOptions:
         if found is None:
             return None
         option, name = found
-        return (
-            f"the {option} of {self._what} came from {name} as it was sent, but a validator changes that "
-            "value. Enqueue the job again with the value that the validator returns"
-        )
+        return changed_by_validator(option, self._what, name)
 
     def _checked(self, given: TypeOptions) -> dict[str, Any]:
         """The options as fields of the declaration, once a job with all of them has proved to be valid."""

@@ -139,6 +139,18 @@ async def test_a_job_whose_key_is_right_runs(hint, template, payload, options, k
     assert (job.state, job.concurrency_key) == (JobState.SUCCEEDED, key)
 
 
+async def test_a_rerun_does_not_start_a_job_with_the_key_for_which_it_was_quarantined():
+    producer = App(name="producer")
+    async with (
+        Harness(workers(Lowered, concurrency_key="{value}"), producer) as h,
+        producer.client() as client,
+    ):
+        job_id = await client.enqueue("work", {"value": "ACME"})
+        await h.run_until_idle()
+        with pytest.raises(InvalidCommand, match=r"cannot be rerun: .* value that the validator returns"):
+            await client.rerun(job_id)
+
+
 async def test_a_value_that_only_a_factory_would_give_is_refused_at_once():
     with pytest.raises(InvalidCommand, match=r"key needs value\.trace, which is missing"):
         await run_by_name(workers(Stripped, key="{value.trace}"), {"value": {"tenant": "acme"}})

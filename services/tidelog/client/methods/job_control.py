@@ -123,7 +123,7 @@ class JobMethods(ClientBase):
 
         Raises:
             InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, was
-                cancelled because a parent failed, or its data key was erased.
+                cancelled because a parent failed or quarantined for a wrong key, or its data key was erased.
             Conflict: another job has its `unique_key`.
             ProjectionBehind: as for `get`.
         """
