@@ -11,6 +11,15 @@ from tidelog_events.parsing import parse_command, read_object
 
 FENCE = {"job_id": "q/a", "worker_id": "w", "attempt": 1}
 UNSTARTED = lease("q/c", outcome="Returned", unstarted=True)
+CHILD = {"job_id": "q/child", "wire_name": "work", "payload": {"unvalidated": ["an argument"]}}
+UNVALIDATED = CHILD | {"unvalidated": ["key", "tags"]}
+CALL = {"type": "record_step", **FENCE, "name": "call#1:c", "kind": "Call"}
+
+
+def waits_to_call(*children):
+    next_calls = [{"name": f"call#1:{number}", "value": child} for number, child in enumerate(children)]
+    wait = {"name": "c", "kind": "Call"}
+    return lease("q/c", outcome="Returned", wait=wait, next_calls=next_calls)
 
 
 @pytest.mark.parametrize(
@@ -39,12 +48,33 @@ def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
     assert encode_command(parse_command(given)) == encode_command(command) != record.value
 
 
-def test_an_engine_of_0_12_0_does_not_get_the_ends_of_waits_which_it_would_refuse():
-    known = {"type": "poll_steps", **FENCE, "follows": "a"}
-    record = command_record("commands", 0, b"q", parse_command(known | {"wait_ends": {}}))
-    headers = [(name, value) for name, value in record.headers if name == "new-fields"]
-    add_new_fields(given := read_object(record.value), headers)
-    assert parse_command(given) == parse_command(known)
+@pytest.mark.parametrize(
+    ("known", "new"),
+    [
+        ({"type": "poll_steps", **FENCE, "follows": "a"}, {"wait_ends": {}}),
+        (CALL | {"follows": "a", "value": CHILD}, {"value": UNVALIDATED}),
+        ({"type": "record_step", **FENCE, "name": "no call", "value": UNVALIDATED}, {}),
+        (
+            report("w", success("q/a", follow_ups=[CHILD] * 2, waited=1), waits_to_call(CHILD, CHILD)),
+            {
+                "outcomes": [
+                    success("q/a", follow_ups=[CHILD, UNVALIDATED], waited=1),
+                    waits_to_call(UNVALIDATED, CHILD),
+                ]
+            },
+        ),
+    ],
+    ids=["wait_ends", "call", "step", "follow-ups and next calls"],
+)
+def test_an_engine_of_0_12_0_gets_no_field_that_it_would_refuse(known, new):
+    def as_read(*names):
+        headers = [(name, value) for name, value in record.headers if name in names]
+        add_new_fields(given := read_object(record.value), headers)
+        return parse_command(given)
+
+    record = command_record("commands", 0, b"q", parse_command(known | new))
+    assert as_read("new-fields") == parse_command(known)
+    assert as_read("new-fields", "new-fields-13") == parse_command(known | new)
 
 
 def test_commands_are_joined_in_order_and_keep_their_headers():

@@ -22,13 +22,15 @@ ENTITIES = [_Position, *(table.cls for table in TABLES if table.prefix not in AS
 OLD_FIELDS = set(Path(__file__).with_name("stored_fields.txt").read_text().split())
 # An engine removes these before any rule sees the command, as `test_a_pending_enqueue…` checks.
 NEVER_STORED = {(Enqueue, name) for name in ("without", "provisional", "complete")}
+# 0.12.0 ignores these, and keeps its promises. They lack the prefix, because senders write them too.
+DROPPED = {(Enqueue, "unvalidated")}
 
 
 def stored_fields(cls, path):
     """The path of each field, and whether an entry lacks it as long as it has its default."""
     config = cls.__struct_config__
     for field in fields(cls):
-        if (cls, field.name) in NEVER_STORED:
+        if (cls, field.name) in NEVER_STORED | DROPPED:
             continue
         name = f"{path}.{field.encode_name}"
         yield name, field.default is msgspec.UNSET or (config.omit_defaults and not field.required)
@@ -62,16 +64,10 @@ def test_a_pending_enqueue_has_no_field_that_only_says_how_to_complete_it():
     assert to_wire(as_declared(PartitionState(0, partitions=1), parse_command(given), given)) == plain
 
 
-def test_only_a_pending_enqueue_with_unvalidated_options_stops_the_last_release():
-    def entry(command, *held):
-        return encode_entry(
-            PendingEnqueue(job_id="q/a", number=1, command=command, parents={}, held_commands=[*held])
-        )
-
-    plain, marked = Enqueue(wire_name="work"), Enqueue(wire_name="work", unvalidated=("key",))
-    assert entry(plain, plain).startswith(b'{"version":1,')
-    assert entry(marked).startswith(b'{"version":13,')
-    assert entry(plain, marked).startswith(b'{"version":13,')
+def test_a_pending_enqueue_with_unvalidated_options_does_not_stop_the_last_release():
+    marked = Enqueue(wire_name="work", unvalidated=("key",))
+    pending = PendingEnqueue(job_id="q/a", number=1, command=marked, parents={}, held_commands=[marked])
+    assert encode_entry(pending).startswith(b'{"version":1,')
 
 
 def test_no_released_field_is_gone():

@@ -17,8 +17,6 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 import msgspec
 from msgspec.structs import fields
 
-from tidelog.core.state.entities import PendingEnqueue
-from tidelog_events.commands import Enqueue
 from tidelog_events.jsontext import Json, NotJson, dumps, loads
 from tidelog_events.wire import Message, encode
 
@@ -44,20 +42,7 @@ class Feature(NamedTuple):
     name: str
 
 
-def _has_unvalidated(pending: PendingEnqueue) -> bool:
-    commands = (pending.command, *pending.held_commands)
-    return any(type(command) is Enqueue and command.unvalidated for command in commands)
-
-
-FEATURES: Final[list[Feature]] = [
-    Feature(
-        13,
-        PendingEnqueue,
-        ("command.unvalidated", "held.unvalidated"),
-        _has_unvalidated,
-        "a pending enqueue, which the engines of 0.13.0 decide as soon as they all run",
-    )
-]
+FEATURES: Final[list[Feature]] = []
 """The features of all releases after 0.12.0."""
 
 _HEAD: Final = re.compile(rb'\{"version":(\d+),"uses":(\[(?:"(?:[^"\\]|\\.)*",?)*\]),')

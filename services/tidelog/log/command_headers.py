@@ -6,7 +6,7 @@ an engine takes over while the command is in the log. Each release needs a heade
 an engine also refuses an unknown field in a header that it reads.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, TypeAlias
 
 from msgspec.structs import fields, replace
@@ -21,6 +21,7 @@ from tidelog_events.commands import (
     OutcomeRow,
     PollSteps,
     PutSchedule,
+    RecordStep,
     Report,
     ReturnedOutcome,
     StepCommand,
@@ -28,6 +29,7 @@ from tidelog_events.commands import (
 from tidelog_events.completion import TypedT, as_sent
 from tidelog_events.jsontext import Json, dumps
 from tidelog_events.parsing import read_object
+from tidelog_events.steps import StepKind
 from tidelog_events.wire import encode
 
 Header: TypeAlias = tuple[str, bytes]
@@ -72,6 +74,9 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
         command = replace(command, wait_ends=None)
     elif type(command) is Enqueue or type(command) is PutSchedule:
         command, headers = _split_completion(command)
+    elif type(command) is Report or (type(command) is RecordStep and command.kind is StepKind.CALL):
+        value, of_entries = _split_entries(encode_command(command))
+        return value, headers + of_entries
     return encode_command(command), headers
 
 
@@ -83,6 +88,30 @@ def _split_completion(command: TypedT) -> tuple[TypedT, tuple[Header, ...]]:
     values = {name: getattr(command, name, None) for name in _OF_COMPLETION}
     stated = {name: value for name, value in values.items() if value not in (None, ())}
     return sent, ((_FIELDS_OF_0_13, encode(stated)),)
+
+
+def _split_entries(value: bytes) -> tuple[bytes, tuple[Header, ...]]:
+    """Take `unvalidated` out of the follow-ups and the children of calls in an encoded command."""
+    if b'"unvalidated":' not in value:
+        return value, ()
+    given = read_object(value)
+    new = [
+        {"unvalidated": entry.pop("unvalidated")} if "unvalidated" in entry else {}
+        for entry in _entries_in(given)
+    ]
+    return (dumps(given), ((_FIELDS_OF_0_13, encode({"entries": new})),)) if any(new) else (value, ())
+
+
+def _entries_in(given: dict[str, Json]) -> Iterator[dict[str, Json]]:
+    """The follow-ups and the children of calls in a `report` or a `record_step`, which may be invalid."""
+    yield from _objects_in([given.get("value")])
+    for row in _objects_in(given.get("outcomes")):
+        yield from _objects_in(row.get("follow_ups"))
+        yield from _objects_in([call.get("value") for call in _objects_in(row.get("next_calls"))])
+
+
+def _objects_in(items: Json) -> list[dict[str, Json]]:
+    return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
 
 
 def whole_command(record: NewRecord) -> bytes:
@@ -112,9 +141,11 @@ def add_new_fields(given: dict[str, Json], headers: Iterable[tuple[str, bytes | 
     for name, value in headers:
         if name in _NEW_FIELDS:
             new = read_object(value)
-            match given.get("outcomes"), new.pop("outcomes", None):
-                case list(rows), list(additions):
-                    for row, addition in zip(rows, additions, strict=False):
-                        if isinstance(row, dict) and isinstance(addition, dict):
-                            row.update(addition)
+            _add_to_each(_objects_in(given.get("outcomes")), new.pop("outcomes", None))
+            _add_to_each(_entries_in(given), new.pop("entries", None))
             given |= new
+
+
+def _add_to_each(objects: Iterable[dict[str, Json]], additions: Json) -> None:
+    for addition, each in zip(_objects_in(additions), objects, strict=False):
+        each.update(addition)
