@@ -16,6 +16,7 @@ from tests.providers.waiting import until, wait_until
 from tidelog import App, InvalidCommand, JobContext, ReplyTimeout, Settings, SyncClient, job_type, outbox
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.address import open_log
+from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker.runner import attempt_codec
 from tidelog_events.commands import Cancel
 from tidelog_events.identity import JobId
@@ -232,15 +233,25 @@ def test_follow_ups_calls_and_large_jobs_get_a_declaration_without_the_tables(si
     assert site.rows("SELECT count(*) FROM tidelog.large_values") == [(2,)]
 
 
-async def test_a_sender_that_can_ask_nobody_sends_nothing(site: Site) -> None:
+async def test_a_sender_that_can_ask_nobody_sends_only_the_types_that_it_has(site: Site) -> None:
     """The second installation has no engine. It shares the database, so SQL now depends on the copy."""
     settings = Settings(log=site.dsn, postgres=site.orders, prefix="idle")
     async with await open_log(site.dsn) as log:
         await log.create_topics(settings.topics.specs(1, 1))
     async with App(settings).client() as client:
-        with pytest.raises(ReplyTimeout, match="The job itself was not sent"):
-            await client.send("unknown", {"card": "unsent"}, timeout=0.5)
+        for send in client.send, client.enqueue:  # after a `ReplyTimeout`, the job would be created later
+            with pytest.raises(LogUnavailable, match="Nothing was sent"):
+                await send("unknown", {"card": "unsent"}, timeout=0.5)
+
+        @job_type("greet", queue="mail")
+        def greet(name: str) -> None: ...
+
+        await client.send(greet.job("is sent"), timeout=3)
+        with pytest.raises(ReplyTimeout):
+            await client.enqueue(greet.job("is enqueued"), timeout=0.5)
     assert not site.log_has("unsent")
+    assert site.log_has("is sent")
+    assert site.log_has("is enqueued")
 
     with site.worker("shop"):
         query = """SELECT tidelog.enqueue('bill', '{"tenant": "shared"}', key => 'k', prefix => %s)"""

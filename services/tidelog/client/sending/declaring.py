@@ -65,12 +65,19 @@ class Declarer:
             return False
         return not self._types.is_plain(job.wire_name)
 
-    async def declared(self, job: NewJob, timeout: float, *, is_awaited: bool = True) -> NewJob:
-        """As `as_declared_by`, with the declarations that are in force."""
+    async def declared(
+        self, job: NewJob, timeout: float, *, is_awaited: bool = True, can_wait: bool = False
+    ) -> NewJob:
+        """As `as_declared_by`, with the declarations that are in force.
+
+        A job that is not bare could only be refused, as it would be on any other day. So an outage does not
+        hold it back, unless its sender `can_wait`.
+        """
         if self._types is None or not self.needs_lookup(job):
             return job
         apply = partial(as_declared_by, job=job, has_keys=self._has_keys, is_awaited=is_awaited)
-        return await self._types.apply(apply, job.wire_name, job.queue, timeout)
+        is_required = can_wait or job.bare is not None
+        return await self._types.apply(apply, job.wire_name, job.queue, timeout, is_required=is_required)
 
     async def completed(self, command: TypedT, timeout: float) -> CompletedCommand[TypedT] | None:
         """As `DeclaredTypes.complete`. It also refuses an encrypted type, unless this client has keys."""

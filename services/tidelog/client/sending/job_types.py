@@ -1,8 +1,8 @@
 """What workers have declared, for the senders of jobs (docs/how-to/job-types.md#other-entrances).
 
 An engine would complete the job too. But only the sender can encrypt it, keep a plain payload out of the log,
-and tell its id without a reply. So no job is sent before the table `job_types` or an engine has told what its
-type declares. Afterwards, the last answer applies for as long as neither of them responds.
+and tell its id without a reply. So no bare job is sent before the table `job_types` or an engine has told
+what its type declares. Afterwards, the last answer applies for as long as neither of them responds.
 """
 
 import asyncio
@@ -183,20 +183,31 @@ class DeclaredTypes:
         return await self.apply(complete, command.wire_name, named_queue(command), timeout)
 
     async def apply(
-        self, use: Callable[[Declarations], T], wire_name: str, queue: str | None, timeout: float
+        self,
+        use: Callable[[Declarations], T],
+        wire_name: str,
+        queue: str | None,
+        timeout: float,
+        *,
+        is_required: bool = True,
     ) -> T:
-        """Use the declarations of a wire name. After a refusal, use those that are in force now."""
-        declarations = await self._named(wire_name, queue, timeout)
+        """Use the declarations of a wire name. After a refusal, use those that are in force now.
+
+        Unless an answer `is_required`, the name counts as undeclared for as long as nobody can tell.
+        """
+        declarations = await self._named(wire_name, queue, timeout, is_required=is_required)
         with suppress(InvalidCommand):  # a deploy may just have changed the type
             return use(declarations)
-        return use(await self._refreshed(wire_name, queue, timeout))
+        return use(await self._refreshed(wire_name, queue, timeout, is_required=is_required))
 
     async def close(self) -> None:
         """End the lookups for which nobody waits."""
         await self._table.close()
         await self._engines.close()
 
-    async def _named(self, wire_name: str, queue: str | None, timeout: float) -> Declarations:
+    async def _named(
+        self, wire_name: str, queue: str | None, timeout: float, *, is_required: bool = True
+    ) -> Declarations:
         """The declarations of a wire name.
 
         Concurrent senders share a lookup, so their jobs keep the order of their calls.
@@ -207,27 +218,33 @@ class DeclaredTypes:
             await asyncio.wait([lookup], timeout=timeout * 2 / 3)
             if lookup.done() and wire_name in self._known:
                 return self._known[wire_name][1]
+            if lookup.done() and not is_required:
+                return {}
             timeout = max(deadline - time.monotonic(), 0.0)
-        declarations = self._recent(wire_name, self._fresh_seconds)
-        return await self._refreshed(wire_name, queue, timeout) if declarations is None else declarations
+        if (declarations := self._recent(wire_name, self._fresh_seconds)) is not None:
+            return declarations
+        return await self._refreshed(wire_name, queue, timeout, is_required=is_required)
 
-    async def _refreshed(self, wire_name: str, queue: str | None, timeout: float) -> Declarations:
-        """Look up a job type again. Only the first lookup may take more than a part of the `timeout`."""
+    async def _refreshed(
+        self, wire_name: str, queue: str | None, timeout: float, *, is_required: bool
+    ) -> Declarations:
+        """Look up a job type again. Only a first answer that `is_required` may take the whole `timeout`."""
         began, seconds = time.monotonic(), min(_WAIT_SECONDS, timeout / 3)
         if (before := self._known.get(wire_name)) is not None:
             self._known[wire_name] = began, before[1]  # other senders use it meanwhile
+        must_wait = is_required and before is None
 
         async def read() -> None:
             self._remember(wire_name, began, await self._read(wire_name))
 
         async def ask() -> Declarations:
-            left = max(began + timeout - time.monotonic(), _WAIT_SECONDS if before else 0.0)
+            left = max(began + timeout - time.monotonic(), 0.0 if must_wait else _WAIT_SECONDS)
             found = await self._ask(wire_name, QueueName(queue or DEFAULT_QUEUE), round(left, 2))
             return self._remember(wire_name, began, found)
 
         with self._shared_lookup(wire_name):
             if not await self._table.attempt(read, seconds):
-                if before is None:
+                if must_wait:
                     return await ask()
                 await self._engines.attempt(ask, seconds)
         return self._known.get(wire_name, before or (began, {}))[1]

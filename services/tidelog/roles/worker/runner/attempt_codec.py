@@ -20,7 +20,7 @@ from tidelog.client.building.entries import follow_up_entry
 from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, for_store
-from tidelog.client.errors import DEFAULT_TIMEOUT, ReplyTimeout
+from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.sending.declaring import Declarer
 from tidelog.client.sending.encoding import stored_jobs
 from tidelog.log.port import LogUnavailable
@@ -252,8 +252,8 @@ class AttemptCodec:
         backoff, grant = Backoff(), self._grant
         while True:
             try:
-                return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False)
-            except (ReplyTimeout, LogUnavailable) as error:
+                return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False, can_wait=True)
+            except LogUnavailable as error:
                 if self._is_stopping():
                     raise asyncio.CancelledError(f"{grant.job_id} should stop") from None
                 text, fields = "Job %s (%s) waits to start another job: %s", job_fields(grant)
