@@ -163,12 +163,24 @@ def _first_advice(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs)
             f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
             "wrong, enqueue a corrected job instead."
         )
-    if job.is_revivable:
-        others = "parents" if job.batch is None else "failed members"
-        runs = (f" {run.job_id} stands for its parent {id_}." for id_, run in diagnostics.covering.items())
-        revive = suggest("revive", job.job_id)
-        return f"{''.join(runs)} To run it after all, requeue its {others} and then run {revive}."
-    return ""
+    return _revival(diagnostics, job) if job.is_revivable else ""
+
+
+def _revival(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+    """Advice for a job that a parent or a member has cancelled."""
+    others = "parents" if job.batch is None else "failed members"
+    advice = f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+    for change_id, run in diagnostics.covering.items():
+        advice += f" {run.job_id} stands for its parent {change_id}."
+        if run.state in REQUEUEABLE_STATES:
+            why = suggest("why", run.job_id)
+            advice += f" Do not requeue it if {why} says that a newer job has superseded it."
+    if CancelCause.parse(job.terminal_cause) == CancelCause(CancelKind.MEMBER_FAILURE, JobState.CANCELLED):
+        members = suggest("jobs", batch=job.job_id, state=JobState.CANCELLED.value)
+        advice += (
+            f" But if {members} shows a member that was refused or cancelled by hand, start a new batch."
+        )
+    return advice
 
 
 def _after_failed_calls(diagnostics: JobDiagnostics, job: JobRecord, requeue: JobRepair) -> str:
