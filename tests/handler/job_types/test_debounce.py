@@ -402,3 +402,13 @@ def test_a_repair_by_filter_runs_only_the_newest_change():
         assert h.client.jobs(states=["DeadLettered"]).requeue().spared == 1
         h.run_until_idle()
     assert sorted(runs) == [("ann", 3), ("bob", 2)]
+
+
+def test_a_rerun_by_filter_runs_only_the_newest_change():
+    with Meter() as meter:
+        meter.changes([0, 100, 200])
+        meter.h.run_until_idle()
+        result = meter.h.client.jobs(wire_name="meter").rerun()
+        meter.h.run_until_idle()
+    assert [usage for _, _, usage in meter.runs] == [0, 100, 200, 200]
+    assert (result.done, result.spared) == (1, 2)

@@ -50,7 +50,7 @@ class BulkResult:
             them. A cancel without a `snapshot` counts those that have joined the list since it began.
         snapshot: after a dry run, a token for the jobs that it has counted. Otherwise None.
         spared: how many jobs were left alone so as to do no harm: undos by a cancel, and older changes of a
-            debounce by a requeue or a revive.
+            debounce by a requeue, a revive or a rerun.
         done_before: how many of the `refused` jobs needed nothing, since they had their copy already. If jobs
             are named on the command line, also those that were cancelled already.
     """
@@ -139,6 +139,7 @@ RERUN: Final = BulkAction(
     {Result.DUPLICATE, Result.CONFLICT, Result.INVALID},
     default_states=(JobState.SUCCEEDED,),
     joins_lines=True,
+    spares=Trait.SUPERSEDED,
 )
 ACTIONS: Final = {action.name: action for action in (CANCEL, REQUEUE, RERUN, PURGE)}
 """The actions that the monitor offers."""
