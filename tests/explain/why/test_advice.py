@@ -145,6 +145,13 @@ def batch_cycle(q):
     q.enqueue("ok", key="member", parents=[q.enqueue("ok", key="after", parents=[q.id()])], member_of=q.id())
 
 
+def refused_member(q):
+    q.enqueue("ok", key="taken")
+    q.enqueue("ok", batch=True)
+    q.client.send("ok", queue=q.name, key="taken", member_of=q.id())
+    q.client.close_batch(q.id())
+
+
 def call_cycle(q):
     for key, other in (("job", "other"), ("other", "job")):
         q.enqueue("locks", {"other": other}, key=key, order_key=key)
@@ -371,6 +378,12 @@ CASES = {
     ),
     "open-batch": Case(lambda q: q.enqueue("ok", batch=True), "The batch is open", ["batch Q/job --close"]),
     "batch-cycle": Case(batch_cycle, "To break the cycle", ["cancel Q/member"], then=["batch Q/job --close"]),
+    "refused-member": Case(
+        refused_member,
+        "shows a member that was refused or cancelled by hand, start a new batch",
+        ["-revive Q/job", "jobs --batch Q/job --state Cancelled"],
+        ends={"job": "Cancelled"},
+    ),
     "call-cycle": Case(call_cycle, "This is a cycle", ["why *", "cancel *"], ends={}),
     "saga": Case(
         lambda q: q.enqueue("saga"),

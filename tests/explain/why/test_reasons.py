@@ -160,14 +160,6 @@ def test_how_a_job_ended(state: JobState, cause: str | None, sentence: str) -> N
     assert reason.sentence == sentence.replace("at T", "at 2027-01-15T08:00:00Z")
 
 
-def test_a_batch_with_a_cancelled_member_may_be_beyond_repair() -> None:
-    cause = "member-failure:Cancelled"
-    batch = replace(JOB, state=JobState.CANCELLED, batch=BatchCounts(), terminal_cause=cause)
-    [reason] = explain(snapshot(JobDiagnostics(job=batch)))
-    assert "`tidelog jobs --batch mail/job --state Cancelled`" in reason.sentence
-    assert "was refused or cancelled by hand, start a new batch" in reason.sentence
-
-
 def test_the_dependent_of_a_change_does_not_advise_to_run_older_arguments_again() -> None:
     dependent = replace(JOB, state=JobState.CANCELLED, terminal_cause="parent-failure:DeadLettered")
     covering = {JobId("bank/change"): RelatedJob(JobId("bank/run"), JobState.DEAD_LETTERED)}
