@@ -54,6 +54,8 @@ DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_repla
 """Members of named tuples, `os._exit`, `sys._current_frames` and the module of type checkers are public."""
 OURS = {
     "_applications",
+    "_covered_by",
+    "_first_change",
     "_is_roster_whole",
     "_json_value",
     "_tidelog_copy",
