@@ -10,7 +10,7 @@ import msgspec
 
 from tidelog_events import bounds
 from tidelog_events.fields import InvalidValue, read_fields, seconds, whole_number
-from tidelog_events.instants import SECOND, Micros
+from tidelog_events.instants import SECOND, Micros, from_seconds
 from tidelog_events.jsontext import Json
 
 
@@ -43,6 +43,20 @@ class Rate(msgspec.Struct, frozen=True, gc=False):
         by_windows = self.limit * ceil(Fraction(window, self.window_seconds))
         return min(by_tokens, by_windows) if self.is_strict else by_tokens
 
+    @property
+    def sustained_starts(self) -> int:
+        """The starts that it sustains in a minute, but at most its burst, or its number if it is strict."""
+        in_a_minute = max(self.limit * 60 * SECOND // self.window_seconds, 1)
+        return min(in_a_minute, self.limit if self.is_strict else self.burst)
+
+    def demand_of(self, tokens: int) -> int:
+        """For how many further jobs an autoscaler should add slots while the bucket holds so many tokens.
+
+        A strict rate has so few tokens that autoscalers would ignore them, and the workers would never reach
+        the rate. So its full bucket stands for all the starts that it sustains.
+        """
+        return max(tokens, tokens * self.sustained_starts // self.burst)
+
 
 def strict_burst(limit: int, window: Micros) -> int:
     """The burst that makes a rate strict. Stored rates depend on it, so it must never change.
@@ -67,13 +81,10 @@ def with_strict_burst(fields: Mapping[str, Json]) -> dict[str, Json]:
 
 
 def estimate_tokens(limit: int | None, window_seconds: float | None, burst: int | None) -> int | None:
-    """The starts that a rate limit sustains in a minute, at most its burst. None without a limit.
-
-    It stands in for the token bucket, which only the engine has.
-    """
+    """Stands in for the token bucket of a rate, which only the engine has. None without a limit."""
     if limit is None or window_seconds is None or burst is None:
         return None
-    return min(burst, max(int(limit * 60 / window_seconds), 1))
+    return Rate(limit, from_seconds(window_seconds), burst).sustained_starts
 
 
 LimitValue: TypeAlias = int | Rate | bool | None

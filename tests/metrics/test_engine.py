@@ -20,6 +20,7 @@ from tidelog.metrics.definitions import COMMANDS_BEHIND, ENGINE_BEHIND
 from tidelog.metrics.serving import counting_unread, latest, reading
 from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog_events.limits import estimate_tokens
+from tidelog_events.spellings import rate_fields
 from tidelog_events.wire import WireObject
 from tidelog_projections.tables.statistics import OTHER
 
@@ -139,6 +140,22 @@ async def test_jobs_that_wait_for_the_rate_limit_are_no_demand(house: House) -> 
         await house.ask(claim("mail", "w", command_id="claim"))
         await until(lambda: value("queue_due_jobs", queue="mail") == 19)
         assert value("queue_demand_jobs", queue="mail") == 1
+
+
+@pytest.mark.parametrize("name", ["rate", "key_rate"])
+async def test_a_strict_rate_that_the_workers_leave_unused_demands_more_than_its_burst(
+    house: House, name: str
+) -> None:
+    """An autoscaler ignores a rise of a tenth, so a demand of 7 more jobs would never get past 70 slots."""
+    async with measured(house):
+        await house.send(*(enqueue(f"mail/{number}", concurrency_key="acme") for number in range(120)))
+        rate = {"type": f"set_{name}_limit", "queue": "mail", **rate_fields("100/min")}
+        await house.ask({**rate, "command_id": "rate"})
+        await until(lambda: value("queue_due_jobs", queue="mail") == 120)
+        assert value("queue_demand_jobs", queue="mail") == 100
+        await house.ask(claim("mail", "w", max_jobs=10, command_id="claim"))
+        await until(lambda: value("queue_due_jobs", queue="mail") == 113)
+        assert value("queue_demand_jobs", queue="mail") == 7
 
 
 async def test_waiting_times_are_right_within_a_bucket_up_to_hours(house: House) -> None:
@@ -270,7 +287,14 @@ async def test_each_key_is_demand_up_to_its_rate(house: House) -> None:
 
 @pytest.mark.parametrize(
     ("rate", "starts"),
-    [((10, 30, 50), 20), ((10, 1, 50), 50), ((1, 3_600, 5), 1), ((None, None, None), None)],
+    [
+        ((10, 30, 50), 20),
+        ((10, 1, 50), 50),
+        ((1, 3_600, 5), 1),
+        ((100, 60, 7), 100),
+        ((10, 1, 7), 10),
+        ((None, None, None), None),
+    ],
 )
 def test_without_an_engine_a_rate_is_estimated_by_its_starts_in_a_minute(rate, starts) -> None:
     assert estimate_tokens(*rate) == starts

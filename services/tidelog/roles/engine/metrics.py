@@ -26,12 +26,14 @@ if TYPE_CHECKING:
 
     from tidelog.core.decision import Decision
     from tidelog.core.state.cold import AnyJob
+    from tidelog.core.state.limits import TokenBucket
     from tidelog.core.state.partition import PartitionState
     from tidelog.core.state.queue import Queue
     from tidelog.inspection.transactions import TransactionWatch
     from tidelog.metrics.serving import Reading
     from tidelog.util.clock import Clock
     from tidelog_events.identity import QueueName
+    from tidelog_events.limits import Rate
 
 _CANCELLED: Final = JobState.CANCELLED
 _YIELD_INTERVAL: Final = 1_000
@@ -280,8 +282,7 @@ def _load_of(queue: Queue, due: list[AnyJob], now: Instant, held_before: dict[st
             elif key in held_before or key in keys.own:
                 held_at[key] = held_before.get(key, now)
     since = (max(job.due_time, held_at.get(job.concurrency_key, job.due_time)) for job in due)
-    rate = settings.rate
-    tokens = None if rate is None else rate.tokens(max(now, rate.at))  # the engine may have moved on
+    tokens = None if settings.rate is None else _demand_of_rate(settings.rate.rate, settings.rate, now)
     return _Load(
         held_at=held_at,
         due=waiting,
@@ -299,9 +300,16 @@ def _room_of(queue: Queue, key: str, due: int, now: Instant) -> tuple[int, bool]
         return 0, True
     limit, rate, bucket = keys.limit(key), keys.rate(key), keys.bucket(key)
     slots = due if limit is None else max(limit - queue.leased_by_key.get(key, 0), 0)
-    tokens = due if rate is None else rate.burst if bucket is None else bucket.tokens(max(now, bucket.at))
+    tokens = due if rate is None else _demand_of_rate(rate, bucket, now)
     is_held = own is not None and bool((own.limit and not slots) or (own.rate and not tokens))
     return min(due, slots, tokens), is_held
+
+
+def _demand_of_rate(rate: Rate, bucket: TokenBucket | None, now: Instant) -> int:
+    """How many due jobs a rate adds to the demand. A key without a bucket has all its tokens."""
+    if bucket is None:
+        return rate.demand_of(rate.burst)
+    return rate.demand_of(bucket.tokens(max(now, bucket.at)))  # the engine may have moved on
 
 
 @dataclass(slots=True)
