@@ -9,6 +9,7 @@ from tests.core.rated_queue import RatedQueue
 from tests.torture.rates import Windows
 
 from tidelog.core.changelog import take_changes
+from tidelog.core.state.keys import QueueKeys
 from tidelog.core.state.starts import RecentStarts
 from tidelog_events.fields import read_fields
 from tidelog_events.instants import SECOND, Instant
@@ -157,6 +158,22 @@ def test_a_repeated_rate_for_each_key_writes_the_entry_of_no_key():
     queue.commit()
     queue.set_rate("10/min", "key_rate")
     assert [change.key for change in take_changes(queue.state)] == ["q"]
+
+
+@pytest.mark.parametrize(
+    "command", [{"type": "set_fairness", "fair": True}, {"type": "set_key_limit", "limit": 2}]
+)
+def test_a_repeated_setting_for_all_keys_visits_no_key(command, monkeypatch):
+    queue, visited = RatedQueue(), []
+    queue.set_rate("1/h", "key_rate")
+    queue.do({**command, "queue": "q"})
+    queue.enqueue(2, "a")
+    queue.run()
+    queue.run()
+    monkeypatch.setattr(QueueKeys, "next_token", lambda _, key, now: visited.append(key) or now + 1)
+    queue.do({**command, "queue": "q"})
+    queue.run()
+    assert visited == []
 
 
 def test_the_starts_of_a_busy_rate_take_little_memory_even_under_a_shorter_window():

@@ -52,9 +52,8 @@ class TokenBucket(Message, omit_defaults=True):
         if not keeps_tokens:
             return
         kept = previous._units_at(self.at)
-        if (
-            previous.rate != self.rate
-        ):  # or a change would release all the tokens that a full window withholds
+        if previous.rate != self.rate:
+            # Otherwise a change would release all the tokens that a full window withholds.
             kept = min(kept, (previous.tokens(self.at) + 1) * previous.window)
         self.units = min(self.units, kept * self.window // previous.window)
 
