@@ -148,8 +148,15 @@ def _slowest(rates: Iterable[Rate | None]) -> Rate | None:
     slowest = min((Rate(rate.limit, rate.window_seconds, burst) for rate in given), key=_speed)
     if all(slowest.most_starts(rate.window_seconds) <= rate.limit for rate in strict):
         return slowest
+    return _within_strict_rates(slowest, strict)
+
+
+def _within_strict_rates(wanted: Rate, strict: Collection[Rate]) -> Rate:
+    """A rate that leaves room for its burst in each strict window, and loses at most 5 % of its speed."""
+    least_speed = Fraction(wanted.limit, wanted.window_seconds) * Fraction(95, 100)
+    burst = min(wanted.burst, *(rate.limit + 1 - ceil(least_speed * rate.window_seconds) for rate in strict))
     with_room_for_burst = (Rate(rate.limit - burst + 1, rate.window_seconds, burst) for rate in strict)
-    return min(slowest, *with_room_for_burst, key=_speed)
+    return min(Rate(wanted.limit, wanted.window_seconds, burst), *with_room_for_burst, key=_speed)
 
 
 def _speed(rate: Rate) -> tuple[Fraction, int]:

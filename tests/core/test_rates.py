@@ -193,6 +193,8 @@ def test_the_starts_of_a_busy_rate_take_little_memory_even_under_a_shorter_windo
         (["6000/min", "100/s"], "100/s"),
         (["100/min", "100/min burst 3"], "98/min burst 3"),
         (["3000/min", "100/s"], "2970/min burst 31"),
+        (["10/s", "500/min"], "8/s burst 3"),
+        (["500/d", "10/min"], "494/d burst 7"),
         (["100/min burst 20", "10/s burst 10"], "100/min burst 10"),
     ],
 )
