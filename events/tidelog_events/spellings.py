@@ -31,7 +31,7 @@ _UNITS: Final = {
 _NUMBER: Final = re.compile(r"\d+(\.\d+)?", re.ASCII)
 _WINDOWS: Final = {"d": 86_400 * SECOND, "h": 3_600 * SECOND, "min": 60 * SECOND, "s": SECOND}
 _PART: Final = re.compile(r"((?<!\d)\d++(?:\.\d++)?|\.\d++)\s*+([a-z]+)\s*", re.ASCII)
-_UNIT_ADVICE: Final = "such as 90min, 36h, 14d or 2w; m means minutes, so write months and years in days"
+UNIT_ADVICE: Final = "such as 90min, 36h, 14d or 2w; m means minutes, so write months and years in days"
 _NOT_A_TIME: Final = "not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31"
 _STATES: Final = {state.lower(): state for state in JobState} | {
     "canceled": JobState.CANCELLED,
@@ -76,7 +76,7 @@ def parse_duration(text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        return _sum_of_parts(text, f"must be a number of seconds, or a duration {_UNIT_ADVICE}")
+        return _sum_of_parts(text, f"must be a number of seconds, or a duration {UNIT_ADVICE}")
 
 
 def parse_retention(value: object) -> float:
@@ -89,7 +89,7 @@ def parse_retention(value: object) -> float:
     text = str(value).strip()
     if _NUMBER.fullmatch(text):
         raise ValueError(f"needs a unit: {text}s for seconds, {text}h for hours, or {text}d for days")
-    return _sum_of_parts(text, f"must be a duration with a unit, {_UNIT_ADVICE}")
+    return _sum_of_parts(text, f"must be a duration with a unit, {UNIT_ADVICE}")
 
 
 def _sum_of_parts(text: str, refusal: str) -> float:

@@ -61,6 +61,7 @@ def test_a_payload_in_utf_16_is_refused(tmp_path):
         ("enqueue a --due 2027-01-31T09:00", "without an offset"),
         ("jobs --since 20261225", "--since is not a time such as"),
         ("jobs --since 99999w", "--since is not a time such as"),
+        ("purge --state succeeded --until 6months", "m means minutes, so write months and years in days"),
         ("jobs --state dead", "'dead' is not a state of a job. Use Scheduled"),
         ("jobs --env-file missing.env", "cannot read missing.env"),
         ("jobs --env-file", "needs a file"),
