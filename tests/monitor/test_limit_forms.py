@@ -69,6 +69,7 @@ def test_a_form_changes_only_what_the_user_changed(site: Site, tab: Page) -> Non
     site.run("queues")  # waits for the tables
     tab.goto("/queues/bursts")
     assert send(tab, "Rate") == "Rate: 600/min burst 5, as before."
+    assert field(tab, "Rate").evaluate("input => input.scrollWidth <= input.clientWidth")
     expect(tab.locator(".changes li")).to_have_count(1)
     type_over(tab, "Rate", "300/min burst 5")
     assert send(tab, "Rate") == "Rate: changed from 600/min burst 5 to 300/min burst 5."
