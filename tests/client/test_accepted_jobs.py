@@ -201,7 +201,7 @@ def commands_about(job_id):
     context = typer.Context(group)
     for name in set(group.list_commands(context)) - {"signal-job"}:
         command = group.get_command(context, name)
-        if command.params[0].name == "job_id":
+        if command.params and command.params[0].name == "job_id":
             function = inspect.unwrap(command.callback, stop=inspect.iscoroutinefunction)
             needs_actor = "actor" in inspect.signature(function).parameters
             yield partial(function, job_id, **({"actor": "ann"} if needs_actor else {}))
@@ -247,7 +247,12 @@ async def append(site, queue, command):
 
 @contextmanager
 def impatient_operators():
+    """They give up on an engine at once. The log is healthy, and may be slow on a busy machine."""
+    end = freshness.LogEnds.end
     with (
+        patch.object(
+            freshness.LogEnds, "end", lambda ends, partition, since, *_: end(ends, partition, since)
+        ),
         patch.object(lag, "FRESH_SECONDS", 0.1),
         patch.object(lag, "SEARCH_SECONDS", 0.1),
         patch.object(reading, "CATCH_UP_SECONDS", 0.1),

@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import TopicAuthorizationFailedError
+from aiokafka.protocol.admin import CreateTopicsRequest
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.metadata import MetadataRequest
 from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, poll_members_until
@@ -175,24 +176,26 @@ async def test_topics_are_created_only_once_the_cluster_has_brokers(
     cluster: KafkaCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A broker that has just started may report none, and the replication factor depends on their number."""
-    requests = 0
+    seen = []
     send = BrokerClient.send
 
     async def send_without_brokers(
         client: BrokerClient, node_id: int, request: Request, **options: int
     ) -> Response:
-        nonlocal requests
         response = await send(client, node_id, request, **options)
-        if isinstance(request, MetadataRequest) and not response.topics:
-            requests += 1
-            if requests == 1:
+        if isinstance(request, CreateTopicsRequest):
+            seen.append("create")
+        elif isinstance(request, MetadataRequest) and not response.topics:
+            if not seen:
                 response.brokers = []
+            seen.append("brokers" if response.brokers else "no brokers")
         return response
 
     log, topic = await cluster.connect(), f"topic-{uuid4().hex}"
     monkeypatch.setattr(BrokerClient, "send", send_without_brokers)
     assert await log.create_topics([TopicSpec(topic, 2)]) == [topic]
-    assert requests == 2
+    # Clients also refresh their metadata by themselves.
+    assert list(dict.fromkeys(seen)) == ["no brokers", "brokers", "create"]
 
 
 def test_missing_rights_are_reported_as_such() -> None:
