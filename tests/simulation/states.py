@@ -103,10 +103,13 @@ def differences_from_log(state, fold):
 
 def has_uncommitted_fields(state, fold):
     """Whether a state has changed a field of a job that takes no event, and the log lacks that."""
-    kept = [job for job in state.jobs.values() if isinstance(job, Job) and job.job_id in fold.entries]
-    pairs = ((job, decode_job(fold.entries[job.job_id])) for job in kept)
     fields = attrgetter("kept_for", "failure", "wait_ends")
-    return any(fields(job) != fields(logged) for job, logged in pairs)
+
+    def logged(job):
+        entry = fold.entries.get(job.job_id)  # that of a new job is written later
+        return (None, None, None) if entry is None else fields(decode_job(entry))
+
+    return any(fields(job) != logged(job) for job in state.jobs.values() if isinstance(job, Job))
 
 
 def restored_from_log(state, fold):
