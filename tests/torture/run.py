@@ -21,6 +21,7 @@ from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import create_database
 from tests.torture import encrypted
+from tests.torture.administrator import end_hanging_transactions
 from tests.torture.audit import Audit
 from tests.torture.cleaners import repacking, unchanged
 from tests.torture.faults import Action, FaultKind, Target, inject, plan
@@ -39,6 +40,7 @@ from tidelog.log.address import open_log
 from tidelog.log.port import Log
 from tidelog.settings import Settings
 from tidelog.util.clock import gather
+from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_projections.projection import Projection
@@ -230,6 +232,10 @@ async def run_audited(
             await stack.enter_async_context(repacking(database, options.seed, audit.counts, pause=0.4))
         if pipe is not None:
             await pipe.create(log)
+        if bootstrap is not None:
+            await stack.enter_async_context(
+                meanwhile(end_hanging_transactions(log, settings.topics, audit.counts))
+            )
         deployment = Deployment(settings, log, audit, every_role)
         following = group.create_task(audit.follow(log, settings.topics.transitions, log_ends))
         async with running([role for role in every_role if role not in roles["engine"]]):
