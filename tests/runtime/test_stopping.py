@@ -44,7 +44,7 @@ def convert(name: str) -> None:
         raise subprocess.CalledProcessError(1, "convert") if name == "failed" else error
 
 
-@app.job("step")
+@app.job("convert-in-step")
 def step(ctx: StrictContext, name: str) -> None:
     ctx.step_blocking("convert", convert, name)
 
@@ -120,7 +120,7 @@ def test_a_stop_of_the_whole_group_returns_the_jobs_whose_programs_it_has_ended(
         site, sys.executable, "-m", "tidelog", "worker", "programs:app", "--queues", queue
     ) as worker:
         for name in returned + failed:
-            wire_name = "step" if name == "step" else "convert"
+            wire_name = "convert-in-step" if name == "step" else "convert"
             site.enqueue(wire_name, f"{queue}/{name}", {"name": name}, "--max-attempts", "1")
         programs = {name: program(site, name) for name in returned + failed}
         os.kill(programs["before-the-stop"], signal.SIGTERM)
