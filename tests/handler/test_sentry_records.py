@@ -93,7 +93,7 @@ def test_large_values_in_s3(site, run):
     ) as s3:
         print("start", file=s3.stdin, flush=True)
         endpoint = f"http://127.0.0.1:{int(s3.stdout.readline())}"
-        assert httpx.put(f"{endpoint}/shop").is_success
+        assert httpx.put(f"{endpoint}/shop", timeout=60).is_success  # the mock loads its code only now
         site.variables.update(
             {
                 "TIDELOG_LARGE_VALUES": "s3://shop/jobs",

@@ -471,7 +471,7 @@ def test_jobs_wait_while_an_s3_server_is_away(open_site, monkeypatch):
         client, job = site.client, site.app.shout.job(text="s" * 10_000_000)
         with pytest.raises(StoreUnavailable, match=r"Check the URL.*run `tidelog init`"):
             client.enqueue(job)
-        assert httpx.put(f"{endpoint}/shop").is_success
+        assert httpx.put(f"{endpoint}/shop", timeout=60).is_success  # the mock loads its code only now
         assert site.cli.run("init").exit_code == 0
         reading, writing = client.send(job), client.send("repeat", {"times": 100_000})
 
