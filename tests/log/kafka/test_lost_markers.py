@@ -27,6 +27,7 @@ from tests.roles.engine.faults import Fault, FaultyLog
 from tidelog.admin.doctor.findings import Health
 from tidelog.admin.doctor.transactions import with_open
 from tidelog.log.address import open_log
+from tidelog.log.kafka.patches.requests import LIST_TRANSACTIONS
 from tidelog.log.port import Log, NewRecord, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
@@ -58,6 +59,19 @@ async def send(log: Log, local: LocalInstallation, *commands: dict) -> None:
 
 async def values_in(log: Log, topic: str, partition: int) -> list[dict]:
     return [orjson.loads(record.value) for record in await read_to_end(log, topic, partition)]
+
+
+async def until_completed(log: Log, topics: list[str]) -> None:
+    """Wait until the coordinator has recorded all markers as written, or a restart would repeat them."""
+    assert await log.open_transactions(topics, SECONDS) == []
+    client = log._client  # noqa: SLF001  the port has no such request
+    (broker,) = client.cluster.brokers()
+
+    async def has_completed() -> bool:
+        request = LIST_TRANSACTIONS(["PrepareCommit", "PrepareAbort"], [])
+        return not (await client.send(broker.nodeId, request)).transactions
+
+    await until(has_completed)
 
 
 async def write_the_transaction(local: LocalInstallation, *, commit: bool) -> None:
@@ -100,7 +114,7 @@ async def write_the_transaction(local: LocalInstallation, *, commit: bool) -> No
                 await asyncio.wait_for(ended.wait(), SECONDS)
                 running.cancel()
             assert {record.topic for record in written} == {getattr(local.topics, name) for name in TOPICS}
-            assert await log.open_transactions([record.topic for record in written], SECONDS) == []
+            await until_completed(log, [record.topic for record in written])
 
 
 def remove_last_marker(broker: JavaBroker, tp: TopicPartition) -> None:
@@ -210,7 +224,7 @@ async def test_the_rights_in_the_runbook_end_only_what_hangs(topics, tmp_path):
             await log.create_topics(topics.specs(2, 1))
             batch = [NewRecord(topics.commands, partition, None, b"batch") for partition in range(2)]
             await (await log.writer("bätch-𝄞")).append(batch, timeout=SECONDS)
-            assert await log.open_transactions([topics.commands], SECONDS) == []
+            await until_completed(log, [topics.commands])
         authorizer.broker.kill()
         remove_last_marker(authorizer.broker, TopicPartition(topics.commands, 0))
         await asyncio.to_thread(authorizer.broker.start)
