@@ -10,6 +10,7 @@ import asyncpg
 import pytest
 from tests.cli.running import Installation
 from tests.docs.blocks import ROOT
+from tests.providers.waiting import until
 
 from tidelog import App, Retry, StrictContext
 from tidelog.encryption import Encryption, Keys
@@ -72,7 +73,7 @@ app = App(encryption=Encryption(Keys({"only": bytes(range(32))}, current="only")
 
 
 @app.job("refund")
-def refund(amount: int) -> None:
+def refund(amount: int = 42) -> None:
     print(f"refunded {amount}", flush=True)
 """
 
@@ -94,12 +95,15 @@ async def test_a_role_that_may_only_enqueue_runs_and_replaces_jobs_without_the_k
                 "SELECT tidelog.enqueue('audit', key => 'theirs', unique_key => 'u',"
                 " due_time => '2100-01-01')"
             )
+            await until(lambda: sql.fetchval("SELECT count(*) FROM tidelog.job_types"))
             await sql.execute(f"SET ROLE {role}")
             for table in ("tidelog.jobs", "tidelog.data_keys", "tidelog_log.records"):
                 with pytest.raises(asyncpg.InsufficientPrivilegeError):
                     await sql.execute(f"TABLE {table}")
+            with pytest.raises(asyncpg.PostgresError, match="encrypted"):
+                await sql.execute("""SELECT tidelog.enqueue('refund', '{"amount": 7}')""")
             await sql.execute(
-                """SELECT tidelog.enqueue('refund', '{"amount": 42}', key => 'mine', unique_key => 'u',
+                """SELECT tidelog.enqueue('refund', key => 'mine', unique_key => 'u',
                 on_conflict => 'Replace', actor => 'ann (web)'); RESET ROLE"""
             )
             query = """SELECT j.job_id, j.state, t.actor, pg_sleep(0.05) FROM tidelog.jobs j
