@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision
 from tidelog.core.job_types import warn_if_exposed
 from tidelog.core.rules.batches import may_join
-from tidelog.core.rules.debounces import cover, debounced
+from tidelog.core.rules.debounces import DebouncedChange, cover, debounced
 from tidelog.core.rules.dependencies import has_line, resolve_dependents
 from tidelog.core.rules.repeats import unique_key_in_use, why_no_repeat
 from tidelog.core.rules.unique import replace_waiting
@@ -63,7 +63,6 @@ def create_job(
     reporter: Job | None = None,
     worker_id: WorkerId | None = None,
     caller: Caller | None = None,
-    cause: CancelCause | None = None,
 ) -> EnqueueRefusal | None:
     """Create a job whose parents are known. Returns the refusal if it cannot be created.
 
@@ -75,57 +74,142 @@ def create_job(
         reporter: for a follow-up, the running job that it follows, if that is in this partition.
         worker_id: for a follow-up, the worker that reported the success.
         caller: for the child of a call, the job that waits for it.
-        cause: for a placeholder, the cause with which it is created as Cancelled.
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
-    debounce_until = replaced_change = None
+    change = None
     if command.debounce is not None:
-        command, debounce_until, replaced_change = debounced(decision, command, command.debounce)
+        change = debounced(decision, command, command.debounce)
+        command = change.command
     elif command.unique_key is not None:
-        key = unique_key_in_use(decision.state, command.target_queue, command.wire_name, command.unique_key)
-        command = command if key == command.unique_key else replace(command, unique_key=key)
-    due_time = decision.now if command.due_time is None else command.due_time
-    deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
-    if debounce_until is not None:  # after the deadline, which must not count from a time in the past
-        due_time = min(due_time, debounce_until)
+        command = _with_key_in_use(decision, command)
+    due_time, deadline = _times(decision.now, command, change)
+
+    # Most jobs are Scheduled without any condition, and asking each gate would slow them down.
+    has_gates = bool(parents) or command.signal is not None or command.batch
+    has_conditions = has_gates or deadline is not None or command.order_key is not None
 
     # A job that can never run is created as Cancelled, and takes no unique key.
-    has_gates = bool(parents) or command.signal is not None or command.batch
-    cause = _failure(command, parents) if has_gates else cause
-    if cause is None and deadline is not None and deadline <= decision.now:
-        cause = DEADLINE_PASSED
+    cause = _why_it_never_runs(decision.now, command, parents, deadline) if has_conditions else None
     takes_key = command.unique_key is not None and cause is None
+    replaced_change = change.replaced if change is not None and takes_key else None
     if takes_key:
         if (conflict := _take_unique_key(decision, command, job_id, (reporter, replaced_change))) is not None:
             return conflict
         parents = _refreshed(decision, parents)  # the replacement may have cancelled a parent
-        cause = _failure(command, parents)
+        cause = _why_it_never_runs(decision.now, command, parents, deadline)
 
     event = _event_of(decision, command, job_id, due_time, deadline)
     event.worker_id = worker_id
     event.caller = caller
-    if command.member_of is not None and command.concurrency_key is None:
-        event.concurrency_key = decision.state.jobs.whole(command.member_of).concurrency_key
-    event.debounce_until = debounce_until
+    event.debounce_until = None if change is None else change.until
     event.replaces_half_done = takes_key and command.on_conflict is OnConflict.REPLACE_HALF_DONE
+    if has_conditions:
+        _set_first_state(decision, event, command, parents, cause)
+    _emit(decision, event, replaced_change)
+    return None
+
+
+def create_cancelled_job(
+    decision: Decision, command: Enqueue, job_id: JobId, cause: CancelCause, worker_id: WorkerId | None
+) -> None:
+    """Create a job as Cancelled. It takes no unique key and waits at no gate, so nothing can refuse it.
+
+    The caller has checked that the id is free, and that the job may join its batch.
+    """
+    due_time, deadline = _times(decision.now, command, None)
+    event = _event_of(decision, command, job_id, due_time, deadline)
+    event.worker_id = worker_id
+    _set_first_state(decision, event, command, {}, cause)
+    _emit(decision, event, None)
+
+
+# The key
+
+
+def _with_key_in_use(decision: Decision, command: Enqueue) -> Enqueue:
+    """The command with the spelling of its unique key that the holders of that key have."""
+    assert command.unique_key is not None  # noqa: S101  the caller has checked it
+    key = unique_key_in_use(decision.state, command.target_queue, command.wire_name, command.unique_key)
+    return command if key == command.unique_key else replace(command, unique_key=key)
+
+
+def _take_unique_key(
+    decision: Decision, command: Enqueue, job_id: JobId, besides: tuple[Job | None, ...]
+) -> EnqueueRefusal | None:
+    """Replace the waiting jobs that hold the key of a new job, `besides` some, or return the conflict."""
+    assert command.unique_key is not None  # noqa: S101  the caller has checked it
+    holders = decision.state.queue(command.target_queue).holders(command.unique_key)
+    holders = [holder for holder in holders if all(holder is not job for job in besides)]
+    if holders and command.on_conflict is OnConflict.REJECT:
+        holder_id = holders[0].job_id
+        message = f"{holder_id} has the unique key {command.unique_key!r}"
+        is_repeat = why_no_repeat(decision.state, command, holder_id) is None
+        return EnqueueRefusal(Result.CONFLICT, message, holder_id, is_repeat)
+    half_done_too = command.on_conflict is OnConflict.REPLACE_HALF_DONE
+    replace_waiting(decision, holders, job_id, half_done_too=half_done_too)
+    return None
+
+
+def _refreshed(decision: Decision, parents: ParentStates) -> ParentStates:
+    """The same parents, with the current states of those that this partition has in memory."""
+    jobs, state_of = decision.state.jobs, decision.state.state_as_parent
+    return {id_: state_of(jobs[id_]) if id_ in jobs else state for id_, state in parents.items()}
+
+
+# The times
+
+
+def _times(now: Instant, command: Enqueue, change: DebouncedChange | None) -> tuple[Instant, Instant | None]:
+    """The due time and the deadline of a new job."""
+    due_time = now if command.due_time is None else command.due_time
+    deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if change is not None:  # after the deadline, which must not count from a time in the past
+        due_time = min(due_time, change.until)
+    return due_time, deadline
+
+
+# The first state
+
+
+def _why_it_never_runs(
+    now: Instant, command: Enqueue, parents: ParentStates, deadline: Instant | None
+) -> CancelCause | None:
+    """The terminal cause of a job that can never run; None for all others."""
+    for gate in GATES:
+        if (cause := gate.failure(command, parents)) is not None:
+            return cause
+    return DEADLINE_PASSED if deadline is not None and deadline <= now else None
+
+
+def _set_first_state(
+    decision: Decision, event: Enqueued, command: Enqueue, parents: ParentStates, cause: CancelCause | None
+) -> None:
+    """Make a new job Cancelled if there is a `cause`, or AwaitingParent if it has to wait."""
     if cause is not None:
         event.state = JobState.CANCELLED
         event.terminal_at = decision.now
         event.terminal_cause = cause.text
-    elif (has_gates or command.order_key is not None) and _must_wait(decision, command, parents):
+    elif _must_wait(decision, command, parents):
         event.state = JobState.AWAITING_PARENT
         event.parents_remaining = _count_awaited_parents(command, parents)
-    decision.emit(event)
-    warn_if_exposed(decision, event)
-    if replaced_change is not None and takes_key:
-        cover(decision, replaced_change, decision.state.jobs.whole(job_id))
 
-    if event.state is SCHEDULED:
-        decision.wake_claims(event.queue)
-    elif cause is not None and command.member_of is not None:
-        resolve_dependents(decision, decision.state.jobs.whole(job_id))
-    return None
+
+def _must_wait(decision: Decision, command: Enqueue, parents: ParentStates) -> bool:
+    """Whether a new job waits for an earlier job with its order key, or at a gate."""
+    if command.order_key is not None:
+        return has_line(decision.state, command.target_queue, command.order_key)
+    return any(gate.closes(command, parents) for gate in GATES)
+
+
+def _count_awaited_parents(command: Enqueue, parents: ParentStates) -> int:
+    """How many parents a new job waits for."""
+    if not PARENTS.closes(command, parents):
+        return 0
+    return len([state for state in parents.values() if not state.is_terminal])
+
+
+# The event
 
 
 def _event_of(
@@ -155,6 +239,8 @@ def _event_of(
     event.member_of = command.member_of
     event.unvalidated = command.unvalidated
     copy_job_spec(command, event)
+    if command.member_of is not None and command.concurrency_key is None:
+        event.concurrency_key = decision.state.jobs.whole(command.member_of).concurrency_key
     event.deadline = deadline
     event.retry, event.pinned_retry = stored_retry(command.retry)
     event.replaces = command.unique_key is not None and command.on_conflict is not OnConflict.REJECT
@@ -165,50 +251,19 @@ def _event_of(
     return event
 
 
-def _take_unique_key(
-    decision: Decision, command: Enqueue, job_id: JobId, besides: tuple[Job | None, ...]
-) -> EnqueueRefusal | None:
-    """Replace the waiting jobs that hold the key of a new job, `besides` some, or return the conflict."""
-    assert command.unique_key is not None  # noqa: S101  the caller has checked it
-    holders = decision.state.queue(command.target_queue).holders(command.unique_key)
-    holders = [holder for holder in holders if all(holder is not job for job in besides)]
-    if holders and command.on_conflict is OnConflict.REJECT:
-        holder_id = holders[0].job_id
-        message = f"{holder_id} has the unique key {command.unique_key!r}"
-        is_repeat = why_no_repeat(decision.state, command, holder_id) is None
-        return EnqueueRefusal(Result.CONFLICT, message, holder_id, is_repeat)
-    half_done_too = command.on_conflict is OnConflict.REPLACE_HALF_DONE
-    replace_waiting(decision, holders, job_id, half_done_too=half_done_too)
-    return None
+def _emit(decision: Decision, event: Enqueued, replaced_change: Job | None) -> None:
+    """Create the job, cancel the change that it replaces, and tell the parked claims or its batch."""
+    decision.emit(event)
+    warn_if_exposed(decision, event)
+    if replaced_change is not None:
+        cover(decision, replaced_change, decision.state.jobs.whole(event.job_id))
+    if event.state is SCHEDULED:
+        decision.wake_claims(event.queue)
+    elif event.state is JobState.CANCELLED and event.member_of is not None:
+        resolve_dependents(decision, decision.state.jobs.whole(event.job_id))
 
 
-def _refreshed(decision: Decision, parents: ParentStates) -> ParentStates:
-    """The same parents, with the current states of those that this partition has in memory."""
-    jobs, state_of = decision.state.jobs, decision.state.state_as_parent
-    return {id_: state_of(jobs[id_]) if id_ in jobs else state for id_, state in parents.items()}
-
-
-def _must_wait(decision: Decision, command: Enqueue, parents: ParentStates) -> bool:
-    """Whether a new job waits for an earlier job with its order key, or at a gate."""
-    if command.order_key is not None:
-        return has_line(decision.state, command.target_queue, command.order_key)
-    return any(gate.closes(command, parents) for gate in GATES)
-
-
-def _count_awaited_parents(command: Enqueue, parents: ParentStates) -> int:
-    """How many parents a new job waits for."""
-    if not PARENTS.closes(command, parents):
-        return 0
-    return len([state for state in parents.values() if not state.is_terminal])
-
-
-def _failure(command: Enqueue, parents: ParentStates) -> CancelCause | None:
-    """The terminal cause of a job that can never run; None for all others."""
-    for gate in GATES:
-        cause = gate.failure(command, parents)
-        if cause is not None:
-            return cause
-    return None
+# Limits
 
 
 def exceeded_limit(command: Enqueue) -> EnqueueRefusal | None:

@@ -5,7 +5,7 @@ Without it, the batch or the workflow of the refused job would succeed although 
 
 from tidelog.core.decision import Decision
 from tidelog.core.rules.batches import may_join
-from tidelog.core.rules.creation import create_job
+from tidelog.core.rules.creation import create_cancelled_job
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue
@@ -64,7 +64,6 @@ def leave_placeholder(
         concurrency_key=command.concurrency_key,
         member_of=batch_id if batch_id and may_join(decision, batch_id, reporter) else None,
     )
-    cause = CancelCause(CancelKind.REFUSED, reason)
-    create_job(decision, placeholder, job_id, {}, reporter=reporter, worker_id=worker_id, cause=cause)
+    create_cancelled_job(decision, placeholder, job_id, CancelCause(CancelKind.REFUSED, reason), worker_id)
     decision.warn_once(state.jobs.whole(job_id), "refusal", f"stands for a job that was refused: {reason}")
     return True
