@@ -6,7 +6,7 @@ import msgspec
 
 from tidelog.core.state.starts import RecentStarts
 from tidelog_events.instants import SECOND, Instant, Micros
-from tidelog_events.limits import Rate, strict_burst
+from tidelog_events.limits import Rate
 from tidelog_events.wire import Message
 
 _MARGIN_PERCENT: Final = 2
@@ -61,10 +61,6 @@ class TokenBucket(Message, omit_defaults=True):
         return min(self.units + (now - self.at) * self.limit, self.burst * self.window)
 
     @property
-    def _is_strict(self) -> bool:
-        return self.burst == strict_burst(self.limit, self.window)
-
-    @property
     def _counted(self) -> Micros:
         """For how long a start counts.
 
@@ -77,7 +73,7 @@ class TokenBucket(Message, omit_defaults=True):
     def tokens(self, now: Instant) -> int:
         """How many jobs may be granted now."""
         tokens = self._units_at(now) // self.window
-        if tokens > 0 and self.starts is not None and self._is_strict:
+        if tokens > 0 and self.starts is not None and self.rate.is_strict:
             return min(tokens, max(self.limit - self.starts.count(now, self._counted), 0))
         return tokens
 
@@ -85,7 +81,7 @@ class TokenBucket(Message, omit_defaults=True):
         """When the next job may be granted."""
         missing = max(self.window - self._units_at(now), 0)
         refilled = Instant(now - (-missing // self.limit))
-        if self.starts is not None and self._is_strict:
+        if self.starts is not None and self.rate.is_strict:
             return self.starts.below(self.limit, refilled, self._counted)
         return refilled
 
