@@ -8,6 +8,8 @@ import re
 from enum import Enum
 from typing import Final, NamedTuple
 
+from tidelog_events.states import JobState
+
 
 class CancelKind(Enum):
     """Why a job was cancelled. The value is the stored text, or its prefix if it ends with a colon."""
@@ -91,6 +93,11 @@ Such a job is dead-lettered instead of cancelled, so that it can be requeued.
 def is_unfinished_at_deadline(cause: str | None) -> bool:
     """Whether a terminal cause says that a job was dead-lettered at its deadline because of its steps."""
     return cause == UNFINISHED_AT_DEADLINE
+
+
+def is_replaced(state: JobState, cause: str | None) -> bool:
+    """Whether a job with this state and this terminal cause was cancelled in favour of a newer job."""
+    return state is JobState.CANCELLED and CancelCause.parse(cause).kind is CancelKind.REPLACED
 
 
 def is_dropped(event: object) -> bool:

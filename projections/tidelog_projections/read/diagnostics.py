@@ -8,7 +8,7 @@ from tidelog_events.bounds import MAX_PRIORITY
 from tidelog_events.causes import HANGING_PATTERN
 from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.record import JobRecord
+from tidelog_events.record import JobRecord, is_replaced_change
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, JobState
 from tidelog_postgres.statements import names
@@ -206,7 +206,7 @@ async def _covering_jobs(
 ) -> dict[JobId, RelatedJob]:
     cancelled = [each.job_id for each in parents if each.state is JobState.CANCELLED]
     covering = {}
-    for job_id in [job.job_id] if job.is_replaced_change else cancelled:
+    for job_id in [job.job_id] if is_replaced_change(job) else cancelled:
         run_id = await covering_job(connection, job_id)
         if run_id is not None and (run := await queries.job(connection, run_id)) is not None:
             covering[job_id] = RelatedJob(run_id, run.state)

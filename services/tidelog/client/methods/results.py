@@ -35,11 +35,11 @@ from tidelog.client.watching import EndWatch
 from tidelog.log.port import LogError
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import JobResult, guarded, raise_error
-from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.causes import is_replaced
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.jsontext import NULL, JsonBytes, loads
-from tidelog_events.record import JobRecord
+from tidelog_events.record import JobRecord, is_replaced_change
 from tidelog_events.sealing import command_id_for, unseal
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import JobState
@@ -248,7 +248,7 @@ class ResultMethods(EnqueueMethods):
         reads = self.reads.for_call(timeout)
         deadline = reads.seconds() + left
         ended = await self._poll_row(job_id, timeout, left, dependent)
-        while ended.is_replaced_change:
+        while is_replaced_change(ended):
             if reads.lags:
                 await asyncio.sleep(min(_CHANGE_PAUSE, max(deadline - reads.seconds(), 0)))
             model = await reads.showing(Writes.NONE, ended.job_id, timeout)
@@ -257,7 +257,7 @@ class ResultMethods(EnqueueMethods):
                 break
             left = max(deadline - reads.seconds(), 0)
             ended = await self._poll_row(run_id, timeout, left)
-            if ended.is_replaced_change and left == 0:
+            if is_replaced_change(ended) and left == 0:
                 raise WaitTimeout(job_id, timeout, None)
         return ended
 
@@ -341,7 +341,7 @@ class ResultMethods(EnqueueMethods):
         )
         if text and wire_name:
             result = _unsealed(job_id, wire_name, ended.state, text)
-            if not _was_replaced(result):
+            if not is_replaced(result.state, result.terminal_cause):
                 return result
             try:  # only the tables say whether a run covers it
                 return derive(JobResult, await poll(watch.seconds_left))
@@ -350,7 +350,7 @@ class ResultMethods(EnqueueMethods):
         row = await (await reads.showing(Writes.OWN_DECIDED, job_id, watch.seconds_left)).job(job_id)
         if row is None:
             raise JobPurged(job_id)
-        is_final = row.state.is_terminal and not row.is_replaced_change
+        is_final = row.state.is_terminal and not is_replaced_change(row)
         return derive(JobResult, row if is_final else await poll(watch.seconds_left))
 
 
@@ -364,11 +364,6 @@ def _naming(job_id: JobId, error: TidelogError) -> TidelogError:
             f"{str(error).rstrip('.')}. Before you repeat the call, try client.result({job_id!r}).",
         )
     return error
-
-
-def _was_replaced(result: JobResult) -> bool:
-    is_cancelled = result.state is JobState.CANCELLED
-    return is_cancelled and CancelCause.parse(result.terminal_cause).kind is CancelKind.REPLACED
 
 
 def _unsealed(job_id: JobId, wire_name: str, state: JobState, text: bytes) -> JobResult:
