@@ -1,19 +1,20 @@
 """A killed broker can leave a transaction hanging, which no role may end. The runbook's remedy does."""
 
 import asyncio
+from contextlib import suppress
 
+from tidelog.admin.hanging_transactions import end_hanging
 from tidelog.inspection.transactions import LONG_SECONDS
 from tidelog.log.port import LogError
 
 
 async def end_hanging_transactions(log, topics, counts):
     """Do what `tidelog end-transactions` does, until cancelled."""
-    names = [spec.name for spec in topics.specs()]
+
+    def count(_found, end):
+        counts[f"hanging transactions: {end.value}"] += 1
+
     while True:
         await asyncio.sleep(LONG_SECONDS)
-        try:
-            for found in await log.open_transactions(names, LONG_SECONDS):
-                if found.is_hanging:
-                    counts[f"hanging transactions: {(await log.end_transaction(found)).value}"] += 1
-        except LogError:
-            continue  # the broker is down again
+        with suppress(LogError):  # the broker is down again
+            await end_hanging(log, topics, count)
