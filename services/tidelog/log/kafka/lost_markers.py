@@ -6,7 +6,8 @@ any other outcome than the coordinator's would tear it in two. Kafka's own tool 
 No request tells that outcome, since the coordinator describes only the newest transaction of an id. But its
 topic has a record for each decision, with the partitions. Every later transaction in the same partition
 would have ended the hanging one, so the last decision that names the partition is the one that was lost.
-Compaction may have deleted that decision, but then it has deleted all earlier ones too.
+Compaction may have deleted that decision, but then it has deleted all earlier ones too. It may do so
+during the search, so a decision counts only if its record still exists afterwards.
 """
 
 import struct
@@ -30,6 +31,7 @@ class _Decision(NamedTuple):
     end: TransactionEnd
     producer_id: int
     epoch: int
+    offset: int
 
     def is_about(self, producer: ProducerState) -> bool:
         """A fence raises the epoch with its decision, and so does every decision since KIP-890."""
@@ -73,11 +75,23 @@ async def _last_decision(log: Log, found: OpenTransaction) -> _Decision | None:
         async for records, _ in parts:
             for record in records:
                 if record.key == key and record.value is not None:
-                    last = _decision_after(last, record.value, found.tp)
+                    last = _decision_after(last, record.value, record.offset, found.tp)
+    if last is None or not await _has_record(log, source, last.offset):
+        return None
     return last
 
 
-def _decision_after(last: _Decision | None, value: bytes, tp: TopicPartition) -> _Decision | None:
+async def _has_record(log: Log, source: TopicPartition, offset: int) -> bool:
+    async with aclosing(scan(log, source, offset + 1, begin=offset)) as parts:
+        async for records, _ in parts:
+            if any(record.offset == offset for record in records):
+                return True
+    return False
+
+
+def _decision_after(
+    last: _Decision | None, value: bytes, offset: int, tp: TopicPartition
+) -> _Decision | None:
     """The last decision about a partition, once the coordinator has written one more record."""
     data = BytesIO(value)
     schema = TRANSACTION_RECORDS.get(int.from_bytes(data.read(2)))
@@ -88,7 +102,7 @@ def _decision_after(last: _Decision | None, value: bytes, tp: TopicPartition) ->
         return last
     if state not in _DECISIONS:
         return None  # a newer transaction has begun in the partition
-    return _Decision(_DECISIONS[state], producer_id, epoch)
+    return _Decision(_DECISIONS[state], producer_id, epoch, offset)
 
 
 def _coordinator_partition(transactional_id: str, partitions: int) -> int:
