@@ -113,8 +113,17 @@ async def prepare_rerun(
 
 def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> CommandT:
     """The command of a user. Raises `Problem` if they lack the scope, or `InvalidCommand`."""
-    command = check_command(cls, **{**fields, "actor": access.actor})
-    scope = OPERATIONS[cls].scope
+    return authorized(access, command_of(access, cls, fields), fields)
+
+
+def command_of(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> CommandT:
+    """The first phase of `prepare`, which checks the fields. Raises `InvalidCommand`."""
+    return check_command(cls, **{**fields, "actor": access.actor})
+
+
+def authorized(access: Access, command: CommandT, fields: Mapping[str, Json]) -> CommandT:
+    """The second phase of `prepare`, which checks that the user may send the command with these fields."""
+    scope = OPERATIONS[type(command)].scope
     queues = set(command.routing_keys())
     if isinstance(command, commands.Enqueue):  # its reply reveals whether the parents exist
         queues.update(map(queue_of, command.parents))

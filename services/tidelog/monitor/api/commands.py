@@ -10,6 +10,7 @@ from inspect import getdoc
 from typing import Annotated, Any, Final
 
 from fastapi import Query, Request
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from tidelog.client.building.checking import check_command, check_data_key, check_rate
@@ -33,7 +34,7 @@ from tidelog.monitor.api.common import (
 )
 from tidelog.monitor.api.idempotency import REUSED, IdempotencyKeys
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.operations import OPERATIONS, execute, prepare, prepare_rerun, submit
+from tidelog.monitor.operations import OPERATIONS, authorized, command_of, execute, prepare_rerun, submit
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.limits import MAX_BODY_BYTES
@@ -42,7 +43,7 @@ from tidelog_events.bounds import MAX_DATA_KEY_CHARS, MAX_RATE
 from tidelog_events.codec import REPLIES
 from tidelog_events.commands import Command, Enqueue, PutSchedule, TriggerSchedule
 from tidelog_events.fields import declared_fields
-from tidelog_events.identity import DEFAULT_QUEUE
+from tidelog_events.identity import DEFAULT_QUEUE, JobId
 from tidelog_events.jsontext import Json
 from tidelog_events.limits import with_strict_burst
 from tidelog_events.replies import EnqueueReply, Reply, Result
@@ -226,8 +227,8 @@ async def enqueue(
     digest = "" if key is None else _digest(text)  # once, since there may be 10,000 jobs
     connections, jobs = connections_of(request), []
     for index, item in enumerate([text] if items is None else items):
-        fields = await _enqueue_fields(connections, access, parse(item), key, index, digest)
-        jobs.append(await connections.prepared(prepare(access, Enqueue, fields)))
+        command = await _enqueue_of(connections, access, parse(item), key, index, digest)
+        jobs.append(await connections.prepared(command))
         await asyncio.sleep(0)  # other requests are served in between
     keys: IdempotencyKeys = request.app.state.idempotency_keys
     uses: dict[str, str] = {}
@@ -266,27 +267,34 @@ def _refuse_reuse(access: Access, key: str, replies: Sequence[Reply]) -> None:
             raise Problem(422, REUSED, result=Result.DUPLICATE)
 
 
-async def _enqueue_fields(
+async def _enqueue_of(
     connections: Connections, access: Access, job: Json, key: str | None, index: int, digest: str
-) -> dict[str, Json]:
-    """The fields of an enqueue, with ids. With an Idempotency-Key, a repeated request has the same ones.
+) -> Enqueue:
+    """The enqueue of a job, with ids. With an Idempotency-Key, a repeated request has the same ones.
 
     `digest` is the digest of the whole body.
     """
     fields = read_fields(Enqueue, job)
-    if fields.get("job_id") is None:
-        given = check_command(Enqueue, **fields)  # so that a malformed job waits for no lookup
-        queue, wire_name = given.queue, given.wire_name
-        fields["provisional"] = ["key"]
-        if queue is None:
-            if (declaration := await connections.job_types.find(wire_name, None)) is not None:
-                queue = declaration.queue
-            elif access.grants.allows_job_type(Scope.ENQUEUE, None, wire_name):
-                fields["provisional"] = ["queue", "key"]  # an engine may know the type, and choose any queue
-        queue = queue or DEFAULT_QUEUE
-        fields["job_id"] = f"{queue}/{new_id() if key is None else _digest(access.name, key, str(index))}"
     fields["command_id"] = new_id() if key is None else _digest(access.name, key, str(index), digest)
-    return fields
+    command = command_of(access, Enqueue, fields)  # first, so that a malformed job waits for no lookup
+    if command.job_id is None:
+        job_key = new_id() if key is None else _digest(access.name, key, str(index))
+        command = await _with_provisional_id(connections, access, command, job_key)
+    return authorized(access, command, fields)
+
+
+async def _with_provisional_id(
+    connections: Connections, access: Access, command: Enqueue, job_key: str
+) -> Enqueue:
+    """Give a job an id in the queue that its sender has named, or else in that of its type."""
+    queue, provisional = command.queue, ["key"]
+    if queue is None:
+        if (declaration := await connections.job_types.find(command.wire_name, None)) is not None:
+            queue = declaration.queue
+        elif access.grants.allows_job_type(Scope.ENQUEUE, None, command.wire_name):
+            provisional = ["queue", "key"]  # an engine may know the type, and choose any queue
+    job_id = JobId(f"{queue or DEFAULT_QUEUE}/{job_key}")
+    return replace(command, job_id=job_id, provisional=tuple(provisional))
 
 
 @V1.post(

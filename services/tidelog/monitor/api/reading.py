@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 from fastapi import Query, Request
 from starlette.responses import Response
@@ -40,7 +40,6 @@ from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
-from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.wire import to_wire
 from tidelog_projections.projection import Projection
@@ -70,8 +69,21 @@ async def _wait_for_end(request: Request, job_id: JobId, seconds: int) -> None:
         await client.wait(job_id, seconds)
 
 
-async def _covering(request: Request, job_id: JobId) -> JobId | None:
-    return await (await connections_of(request).tables(Writes.NONE)).covering_job(job_id)
+class _ShownJob(NamedTuple):
+    view: dict[str, Json]
+    is_result: bool
+    """Whether the job has ended, and no other job runs in its place."""
+
+
+async def _shown(request: Request, job_id: JobId) -> _ShownJob:
+    async def read(tables: Projection) -> _ShownJob | None:
+        found = await tables.diagnose(job_id, with_steps=False)
+        if (view := job_view(found)) is None:
+            return None
+        record = found.job  # None for an archived job
+        return _ShownJob(view, record is None or (record.state.is_terminal and not record.is_replaced_change))
+
+    return await _found(request, job_id, read)
 
 
 @V1.get("/jobs/{queue}/{key}", operation_id="job", responses=returns(JobRecord))
@@ -91,15 +103,11 @@ async def job(
     then have only their first line. With `wait`, a debounce's replaced change gives the job that covers it.
     """
     job_id = check_job_id(f"{queue}/{key}")
-
-    async def read_view(tables: Projection) -> dict[str, Json] | None:
-        return job_view(await tables.diagnose(job_id, with_steps=False))
-
-    view = await _found(request, job_id, read_view)
-    if wait and (not JobState(str(view["state"])).is_terminal or await _covering(request, job_id)):
+    view, is_result = await _shown(request, job_id)
+    if wait and not is_result:
         await long_poll(request, _wait_for_end(request, job_id, wait))
-        job_id = await _covering(request, job_id) or job_id
-        view = await _found(request, job_id, read_view)
+        tables = await connections_of(request).tables(Writes.NONE)
+        view, _ = await _shown(request, await tables.covering_job(job_id) or job_id)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
 
