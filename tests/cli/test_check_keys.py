@@ -154,6 +154,12 @@ def test_the_keys_of_the_last_release_are_compared_without_its_declarations(chec
     ]
 
 
+def test_keys_that_their_senders_may_have_chosen_can_be_accepted_while_jobs_wait(check, settings) -> None:
+    app = release(settings, NEVER_ANNOUNCED | {"export": {"order_key": "of-{tenant}"}}, "keyed-old")
+    result = check(app, "--ignore", "export", "--ignore", "render")
+    assert affected(result) == [("render", "key", 1, False, 0)]  # that key is known to change
+
+
 def test_a_schedule_whose_queue_has_lost_its_last_handler_is_named(check, settings) -> None:
     result = check(release(settings, DEPLOYED), other_queues="*[!t]")
     assert (result["is_safe"], result["unowned"]["keyed-lost"]) == (False, 1)

@@ -37,7 +37,7 @@ async def check(
         list[str] | None,
         typer.Option(
             metavar="WIRE_NAME",
-            help="Ignore the ended jobs and the controlled keys of this type. Can be repeated.",
+            help="Ignore a type's ended jobs, controlled keys and keys of unknown origin. Can be repeated.",
         ),
     ] = None,
     save: Annotated[

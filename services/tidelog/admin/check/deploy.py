@@ -86,7 +86,8 @@ async def check_deploy(
     Args:
         app: the new code.
         against: the jobs.
-        ignored: job types whose past jobs in the log, and whose keys with controls, do not count.
+        ignored: job types whose past jobs in the log, keys with controls and keys of unknown origin do not
+            count.
         other_queues: the queues of other applications. `*` stands for any string.
 
     Raises:

@@ -180,7 +180,7 @@ class KeyCheck:
         for (wire_name, option), comparison in self._comparisons.items():
             definition = self._definitions[wire_name]
             changes = [(comparison.changed, _changed(option)), (comparison.marked, _marked(option))]
-            if not comparison.agrees:
+            if not comparison.agrees and not self._report.ignores(wire_name):
                 changes.append((comparison.unexplained, _unexplained(option)))
             for keys, problem in changes:
                 _add(self._report, definition, list(keys.jobs.values()), len(keys.controlled), problem)
@@ -236,8 +236,8 @@ def _changed(option: str) -> Misfit:
 
 def _unexplained(option: str) -> Misfit:
     cause = (
-        f"no stored job has the `{option}` that is declared now. That is harmless if their senders still "
-        f"pass their own, and otherwise {_HARM[option]}"
+        f"no stored job has the `{option}` that is declared now, and the log has no earlier template. If "
+        f"their senders still pass their own, accept that with `--ignore`. Otherwise {_HARM[option]}"
     )
     return Misfit(cause, REKEYED)
 
