@@ -38,7 +38,7 @@ from tidelog.util.clock import wall_clock
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import Json
-from tidelog_events.record import JobRecord
+from tidelog_events.record import JobRecord, is_replaced_change
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.steps import StepRecord
 from tidelog_events.wire import to_wire
@@ -81,7 +81,9 @@ async def _shown(request: Request, job_id: JobId) -> _ShownJob:
         if (view := job_view(found)) is None:
             return None
         record = found.job  # None for an archived job
-        return _ShownJob(view, record is None or (record.state.is_terminal and not record.is_replaced_change))
+        return _ShownJob(
+            view, record is None or (record.state.is_terminal and not is_replaced_change(record))
+        )
 
     return await _found(request, job_id, read)
 
