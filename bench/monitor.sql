@@ -4,7 +4,7 @@ INSERT INTO jobs (
     job_id, queue, wire_name, state, state_ordinal, attempt, returned, enqueue_sequence, due_time, mode, priority,
     parents_remaining, lease_owner, lease_expiry, leased_at, cancel_requested, terminal_at, terminal_cause, last_error,
     failure_group, payload, output, retry, workflow_id, schedule_id, member_of, enqueued_at, updated_at, partition,
-    sequence, unique_key, replaces
+    sequence, unique_key, replaces, concurrency_key
 )
 SELECT
     queue || '/' || i, queue, wire_name, state,
@@ -20,7 +20,8 @@ SELECT
     '{"max_attempts": 10}', CASE WHEN i % 10 = 7 THEN 'flow-' || i / 1000 END,
     CASE WHEN i % 20 = 3 THEN queue || '/schedule-' || i / 20 % 5000 END,
     CASE WHEN i % 10 = 8 THEN queue || '/batch-' || i / 10000 END, past, now(), 0, i,
-    CASE WHEN i % 10 = 4 THEN 'product-' || i / 100 END, nullif(i % 10 = 4, false)
+    CASE WHEN i % 10 = 4 THEN 'product-' || i / 100 END, nullif(i % 10 = 4, false),
+    CASE WHEN i % 250000 = 0 THEN 'rare' WHEN i % 4 = 0 THEN 'busy' WHEN i % 4 = 2 THEN 'tenant-' || i % 9973 END
 FROM (
     SELECT
         i, kind, CASE WHEN kind IN ('Due', 'Later', 'Retrying') THEN 'Scheduled' ELSE kind END AS state,

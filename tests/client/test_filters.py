@@ -19,7 +19,7 @@ TAGS = {
 EMPTY = [
     *({name: None} for name in ("queue", "wire_name", "workflow_id", "tags", "any_tags", "states", "since")),
     *({name: []} for name in ("tags", "any_tags", "states")),
-    *({name: ""} for name in ("wire_name", "workflow_id", "member_of", "schedule_id")),
+    *({name: ""} for name in ("wire_name", "workflow_id", "member_of", "schedule_id", "concurrency_key")),
     {"tags": [{"customer": ""}]},
     {"tags": [""]},
     {"workflow_id": None, "queue": "default"},
@@ -80,3 +80,12 @@ async def test_an_observer_reads_a_tag_as_a_list_does():
             await h.enqueue("remind", {}, key=key, tags=tags)
         await h.run_until_idle()
         assert seen == await keys(h.client.jobs(tags=["customer=42"])) == {"both", "customer", "label"}
+
+
+async def test_a_concurrency_key_selects_the_jobs_of_one_tenant_in_all_queues(h):
+    for key, queue, tenant in (("a", "mail", "acme"), ("b", "sms", "acme"), ("c", "mail", "acme-eu")):
+        await h.enqueue(remind.job(), key=key, queue=queue, concurrency_key=tenant, delay=60)
+    assert await keys(h.client.jobs(concurrency_key="acme", queue="mail")) == {"a"}
+    assert (await h.client.jobs(concurrency_key="acme").cancel()).done == 2
+    cancelled = [job async for job in h.client.jobs(states=["Cancelled"])]
+    assert {(job.job_id, job.concurrency_key) for job in cancelled} == {("mail/a", "acme"), ("sms/b", "acme")}

@@ -420,6 +420,7 @@ def test_no_bulk_action_drops_a_filter(site: Site, api: httpx.Client) -> None:
         for name in (
             "queue",
             "wire_name",
+            "concurrency_key",
             "workflow_id",
             "member_of",
             "schedule_id",

@@ -25,7 +25,10 @@ MOST_CPU_SECONDS = 1.5
 JSON = {"Content-Type": "application/json"}
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 BROWSER = {"Accept": "text/html", "Sec-Fetch-Site": "same-origin"}
-FILTERS = "wire_name workflow_id member_of worker_id failure_group since after q search actor target next at"
+FILTERS = (
+    "wire_name concurrency_key workflow_id member_of worker_id failure_group since after q search actor "
+    "target next at"
+)
 
 # Query, headers, body, and the status and text with which every route must refuse it, if there is one.
 REQUESTS = [

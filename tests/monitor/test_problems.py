@@ -62,7 +62,8 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
         assert "open>" not in (await browser.get("/jobs/mail/3")).text  # it is tried again
         running = (await browser.get("/jobs/mail/4")).text
         details = dict(re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", running))
-        assert (details["Priority"], details["Concurrency key"]) == ("1", "<bdi>acme</bdi>")
+        of_key = '<a href="/jobs?queue=mail&amp;concurrency_key=acme"><bdi>acme</bdi></a>'
+        assert (details["Priority"], details["Concurrency key"]) == ("1", of_key)
         assert details["Progress"] == "2 of 1,000 <bdi>rows</bdi>"
 
         about = {"queue": "mail", "job_id": "mail/0", "observer": "audit", "title": "Few words"}

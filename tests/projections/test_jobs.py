@@ -163,6 +163,28 @@ async def test_members_of_a_batch(projection: Projection) -> None:
     assert await projection.read(count, replace(members, states=(JobState.CANCELLED,))) == JobCount(1)
 
 
+async def test_a_rare_key_is_on_the_first_page_and_is_found_without_its_index_too(
+    projection: Projection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jobs, "MAX_SCANNED", 5)
+    story = Story()
+    story.enqueue("mail/a-rare", concurrency_key="rare")
+    for number in range(20):
+        story.enqueue(f"mail/z{number}", concurrency_key="busy")
+    await projection.apply(batch_of(story.events))
+    rare = JobFilter(queue=QueueName("mail"), concurrency_key="rare")
+    first = await projection.read(page, rare)
+    assert ([job.job_id for job in first.jobs], first.after) == (["mail/a-rare"], None)
+
+    async with projection.postgres.session() as connection, connection.transaction():
+        await connection.execute("DROP INDEX tidelog.jobs_by_concurrency_key")
+    pages = [await projection.read(page, rare)]
+    while (after := pages[-1].after) is not None:
+        pages.append(await projection.read(page, rare, after=after))
+    assert len(pages) > 1
+    assert [job.job_id for each in pages for job in each.jobs] == ["mail/a-rare"]
+
+
 async def test_each_tab_has_its_number(projection: Projection, monkeypatch: pytest.MonkeyPatch) -> None:
     story = Story()
     for number in range(7):

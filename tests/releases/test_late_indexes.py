@@ -145,7 +145,8 @@ async def test_an_upgrade_accepts_an_index_that_was_built_beforehand(postgres_ds
     await next(each for each in RELEASES if each.version == "0.9.0").restore(postgres_dsn, tmp_path)
     said = []
     async with Tables.of(postgres_dsn) as tables:
-        await tables.rows(INDEX.statement)
+        for index in PROJECTION.late_indexes:
+            await tables.rows(index.statement)
         before = await tables.tuples(STATE)
         await (await Projection.connect(postgres_dsn, migrate=True)).close()
         await build(postgres_dsn, said)

@@ -1,7 +1,6 @@
 """Concurrency keys: their controls, and how many of their jobs wait and run.
 
-No index of `jobs` has the key, since it would slow down every job with one. So these queries read the jobs of
-a queue, or a sample of them.
+These queries compare the keys of a queue, so they read its jobs that have not ended, or a sample of them.
 """
 
 from dataclasses import dataclass

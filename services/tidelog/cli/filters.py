@@ -46,6 +46,9 @@ _FILTERS: Final = {
     ),
     "queue": _Filter("queue", "Only jobs in this queue.", parse=parse_queue),
     "wire_name": _Filter("wire_name", "Only jobs of this type."),
+    "concurrency_key": _Filter(
+        "concurrency_key", "Only jobs with this concurrency key, such as those of a tenant.", "KEY"
+    ),
     "tag": _Filter(
         "tags",
         "Only jobs with this tag. If it is repeated, jobs must have all of these tags.",

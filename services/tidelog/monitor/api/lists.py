@@ -121,6 +121,7 @@ def job_filter(
     state: Annotated[list[JobState] | None, Query(description="Can be repeated.")] = None,
     queue: QueueFilter = None,
     wire_name: str | None = None,
+    concurrency_key: str | None = None,
     tag: Annotated[
         _TagTexts, Query(description="`label` or `key=value`. If it is repeated, jobs must have all of them.")
     ] = None,
@@ -142,6 +143,7 @@ def job_filter(
         states=state or (),
         queue=queue,
         wire_name=wire_name,
+        concurrency_key=concurrency_key,
         tags=_few("tag", tag),
         any_tags=_few("any_tag", any_tag),
         workflow_id=workflow_id,

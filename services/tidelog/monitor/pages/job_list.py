@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 FILTERS: Final = {
     "queue": "queue",
     "wire_name": "type",
+    "concurrency_key": "concurrency key",
     "tag": "tag",
     "any_tag": "one of the tags",
     "schedule_id": "schedule",
