@@ -7,9 +7,11 @@ from tidelog.core.decision import Decision
 from tidelog.core.rules.batches import may_join
 from tidelog.core.rules.creation import create_cancelled_job
 from tidelog.core.state.entities import Job
+from tidelog_events.bounds import MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId, Sequence, WorkerId, follow_up_key
+from tidelog_events.jsontext import NULL
 from tidelog_events.workflow_record import name_in_workflow
 
 
@@ -38,6 +40,7 @@ def leave_placeholder(
     """Create the placeholder of a refused job. Returns False if it exists, because the job came twice.
 
     It has an id of its own, and neither parents nor a unique key or an order key, so it holds up no job.
+    It keeps the limits of a job, even if the refused one has exceeded them.
 
     Args:
         decision: the current decision.
@@ -53,9 +56,9 @@ def leave_placeholder(
         return False
     placeholder = Enqueue(
         actor=command.actor,
-        wire_name=command.wire_name,
+        wire_name=command.wire_name[:MAX_WIRE_NAME_CHARS],
         job_id=job_id,
-        payload=command.payload,
+        payload=command.payload if len(command.payload) <= MAX_PAYLOAD_BYTES else NULL,
         tags=command.tags,
         retry=command.retry,
         priority=command.priority,
