@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import orjson
 from tests.admin.doctor.local import PARTITIONS, LocalInstallation
+from tests.providers.waiting import until
 
 from tidelog.client.client import Client
 from tidelog.client.reading import tables_to_explain
@@ -53,12 +54,19 @@ class Session:
         await (await self.log.producer()).append([record], timeout=30)
 
     async def claim(self, queue: str, worker_id: str = "worker-1", **fields: Json) -> None:
-        """Claim a job as a worker."""
+        """Claim a job as a worker, and wait until the tables show that this worker serves the queue."""
         await self.send(queue, "claim", worker_id, queue=queue, **fields)
+
+        async def has_joined() -> bool:
+            workers = (await self.projection.roster()).workers
+            return any(worker.worker_id == worker_id and queue in worker.queues for worker in workers)
+
+        await until(has_joined)
 
     async def run(self, job_id: str, worker_id: str = "worker-1", **fields: Json) -> JobRecord:
         """Claim the job, which must be the next one of its queue."""
-        await self.claim(job_id.partition("/")[0], worker_id, **fields)
+        queue = job_id.partition("/")[0]
+        await self.send(queue, "claim", worker_id, queue=queue, **fields)
         return await self.until(job_id, JobState.LEASED)
 
     async def renew(self, job: JobRecord) -> None:

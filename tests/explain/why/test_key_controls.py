@@ -1,7 +1,6 @@
 """What `why`, `doctor` and autoscalers learn of the controls of single keys."""
 
 from tests.admin.doctor.local import problems
-from tests.providers.waiting import until
 
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
@@ -12,11 +11,6 @@ from tidelog_projections.read import audit, queues
 async def late_findings(session):
     """What the doctor says of jobs that were due ten minutes ago, while a worker waits for more."""
     await session.claim("hooks", "idle", wait_seconds=20, watch=True)
-
-    async def has_joined():
-        return any(worker.worker_id == "idle" for worker in (await session.projection.roster()).workers)
-
-    await until(has_joined)
     return [each.message for each in problems(await session.local.examine("queues"))]
 
 
