@@ -18,7 +18,7 @@ QUEUES = ("audio", "billing", "images", "mail", "orders", "reports", "search", "
 _UP = ("shop:app", "--queues", ",".join(QUEUES))
 
 SHOP = """\
-from tidelog import App, JobContext, Retry
+from tidelog import App, JobContext, Retry, StrictContext
 
 app = App()
 
@@ -38,6 +38,17 @@ async def flaky(ctx: JobContext) -> int:
 @app.job("charge", retry=Retry(max_attempts=1))
 async def charge(ctx: JobContext) -> int:
     return ctx.max_attempts
+
+
+outages = [ConnectionError("the shop is busy")]
+
+
+@app.job("publish", retry=Retry(delays=[3600]))
+async def publish(ctx: StrictContext, cents: int) -> int:
+    rounded = await ctx.step("round", int, cents)
+    if outages:
+        raise outages.pop()
+    return rounded
 
 
 @app.job("spread")
