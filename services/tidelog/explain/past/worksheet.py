@@ -52,9 +52,9 @@ INSERT OR IGNORE INTO sought SELECT :job_id
 WHERE NOT EXISTS (SELECT 1 FROM set_aside WHERE job_id = :job_id AND sequence < :sequence AND is_enqueue)
 """
 _ADD_USAGE: Final = """
-INSERT INTO usage VALUES (?, ?, 1, ?, ?, ?, ?, ?, ?, ?, ?)
+INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 ON CONFLICT (queue, key) DO UPDATE SET
-    jobs = jobs + 1,
+    jobs = jobs + excluded.jobs,
     succeeded = succeeded + excluded.succeeded,
     failed = failed + excluded.failed,
     cancelled = cancelled + excluded.cancelled,
@@ -208,6 +208,22 @@ class Worksheet:
         else:
             self._write("INSERT INTO jobs VALUES (?, ?, ?, ?)", [_job_row(job) for job in jobs])
 
+    def add_usage(self, totals: Sequence[KeyUsage]) -> None:
+        """Add totals of a part of the period that is not read into this worksheet."""
+        self.has_jobs = self.has_jobs or bool(totals)
+        self._write(_ADD_USAGE, [_row_of_totals(each) for each in totals])
+
+    def drop_usage(self) -> None:
+        """Forget all totals."""
+        self._file.execute("DELETE FROM usage")
+
+    async def add_sheet(self, part: Worksheet) -> None:
+        """Add the totals and the gaps of a filled worksheet, whose period is later than those before it."""
+        async for totals in part.usage():
+            self.add_usage(totals)
+        self.complete_since = part.complete_since or self.complete_since
+        self._unknown_jobs += part._unknown_jobs
+
     def _write(self, statement: str, rows: Sequence[Any]) -> None:
         try:
             self._file.executemany(statement, rows)
@@ -257,6 +273,7 @@ def _usage_row(job: JobTally) -> tuple[object, ...]:
     return (
         queue_of(job.job_id),
         job.concurrency_key or "",  # a primary key cannot be null
+        1,
         int(job.state is SUCCEEDED),
         int(job.state in REQUEUEABLE_STATES),
         int(job.state is JobState.CANCELLED),
@@ -266,6 +283,12 @@ def _usage_row(job: JobTally) -> tuple[object, ...]:
         job.longest_wait // _MICROSECOND,
         job.work // _MICROSECOND,
     )
+
+
+def _row_of_totals(usage: KeyUsage) -> tuple[object, ...]:
+    counts = usage.jobs, usage.succeeded, usage.failed, usage.cancelled, usage.attempts, usage.failed_attempts
+    seconds = usage.wait_seconds, usage.longest_wait_seconds, usage.work_seconds
+    return usage.queue, usage.concurrency_key or "", *counts, *(round(each * SECOND) for each in seconds)
 
 
 def _past_job(job: JobTally) -> PastJob:
