@@ -1,18 +1,20 @@
 """What an event adds to the usage of its job's queue, type and concurrency key (docs/protocol/events.md).
 
 Usage is a sum over events, so the figures of adjacent periods add up to those of both together. The projector
-and the reader of the log both count by this rule. `old_data.py` has the rule for events that lack the facts.
+and the reader of the log both count by this rule.
 """
 
 from typing import Final
 
 import msgspec
 
+from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, JobState
 from tidelog_events.transitions import (
     AttemptEnd,
     DeadLettered,
     Enqueued,
+    JobEvent,
     JobTransition,
     LeaseExpired,
     Quarantined,
@@ -20,12 +22,13 @@ from tidelog_events.transitions import (
     Returned,
 )
 
-_FAILURES: Final = frozenset({RetryScheduled, LeaseExpired, DeadLettered, Quarantined})
+_FAILURES: Final = frozenset({RetryScheduled.TYPE, LeaseExpired.TYPE, DeadLettered.TYPE, Quarantined.TYPE})
+_ENQUEUED: Final = Enqueued.TYPE
 _CANCELLED: Final = JobState.CANCELLED
 
 
 class Usage(msgspec.Struct, gc=False):
-    """What one event adds. Each count is 0 or 1.
+    """What one event adds, or the sum of that.
 
     Attributes:
         succeeded, failed, cancelled: the job has entered that state. `failed` means dead-lettered or
@@ -44,6 +47,26 @@ class Usage(msgspec.Struct, gc=False):
     wait: int = 0
     work: int = 0
 
+    def add(self, other: Usage) -> None:
+        """Add the figures of another event."""
+        self.enqueued += other.enqueued
+        self.succeeded += other.succeeded
+        self.failed += other.failed
+        self.cancelled += other.cancelled
+        self.attempts += other.attempts
+        self.failed_attempts += other.failed_attempts
+        self.wait += other.wait
+        self.work += other.work
+
+
+def due_since(event: JobEvent, due_time: Instant) -> Instant:
+    """When the wait of a job begins that an event has made due at `due_time`.
+
+    A job that is due at once has waited since the arrival of the command, however late the engine was.
+    """
+    arrived_at = event.arrived_at or event.at
+    return arrived_at if due_time == event.at else max(due_time, arrived_at)
+
 
 def has_usage_facts(event: JobTransition) -> bool:
     """Whether the event has its job's concurrency key and its durations, as `usage_of` requires."""
@@ -52,21 +75,25 @@ def has_usage_facts(event: JobTransition) -> bool:
 
 def usage_of(event: JobTransition) -> Usage | None:
     """What a transition adds. None if it adds nothing."""
-    if type(event) is Enqueued:
+    if not isinstance(event, AttemptEnd):
+        return usage_from(event.TYPE, event.state, 0, 0, ends_attempt=False)
+    ends_attempt = event.started_at is not None and not (type(event) is Returned and event.unstarted)
+    wait, work = event.wait_seconds or 0, event.work_seconds or 0
+    return usage_from(event.TYPE, event.state, wait, work, ends_attempt=ends_attempt)
+
+
+def usage_from(kind: str, state: JobState, wait: int, work: int, *, ends_attempt: bool) -> Usage | None:
+    """As `usage_of`, for a reader that decodes only some fields. `kind` is the type of the transition."""
+    if ends_attempt:
+        usage = Usage(attempts=1, wait=wait, work=work)
+        if kind in _FAILURES:
+            usage.failed_attempts = 1
+    elif kind == _ENQUEUED:
         usage = Usage(1)
-    elif isinstance(event, AttemptEnd):
+    elif state.is_terminal:
         usage = Usage()
-        if event.started_at is not None and not (type(event) is Returned and event.unstarted):
-            usage.attempts = 1
-            usage.wait = event.wait_seconds or 0
-            usage.work = event.work_seconds or 0
-            if type(event) in _FAILURES:
-                usage.failed_attempts = 1
-        elif not event.state.is_terminal:
-            return None
     else:
         return None
-    state = event.state
     if state is SUCCEEDED:
         usage.succeeded = 1
     elif state is _CANCELLED:

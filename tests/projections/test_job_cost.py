@@ -65,8 +65,8 @@ STEPS = {
             '{0,1}');
         COMMIT;
         SELECT end_offset INTO newest FROM publish(ARRAY[p], 99);
-        ASSERT (SELECT count(*) FROM publish_and_read(ARRAY[p], ARRAY[newest - 11], 99, 99, 999)) = 4;
-        PERFORM read_newest(p, newest - 11, 1);
+        ASSERT (SELECT count(*) FROM publish_and_fetch(ARRAY[p], ARRAY[newest - 11], 99, 99, 999)) = 4;
+        PERFORM fetch_newest(p, newest - 11, 1);
         PERFORM commit_offsets(1, 'member', '{0}', ARRAY[newest], '{NULL}');
     """,
     # Every batch leaves a job behind, and ends where a span does.

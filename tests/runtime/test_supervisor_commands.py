@@ -55,4 +55,4 @@ def test_the_report_of_a_hanging_extra_job_does_not_say_how_long_it_waited():
     )
 
     assert (done.returncode, done.stderr) == (EXIT_RETIRED, b"")
-    assert msgpack.decode(done.stdout) == [["q", encode_command(command_of(report("w", failure("q/a"))))]]
+    assert msgpack.decode(done.stdout) == [["q", encode_command(command_of(report("w", failure("q/a")))), []]]

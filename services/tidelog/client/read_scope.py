@@ -3,6 +3,7 @@
 Failing instead would use up attempts and repeat the handler's work, for a fault that is not the job's.
 For the same reason, timeouts rest during such a wait, and while a command waits for its engine. A command
 does not rest them while a step works in another branch, since that step may hang.
+No wait for Tidelog counts as work, however short it is.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ _problems: Final[dict[ReadScope, str]] = {}
 
 
 class ReadScope:
-    """An attempt of a handler, or a delivery to an observer. Its owner overrides the first four methods.
+    """An attempt of a handler, or a delivery to an observer. Its owner overrides the first five methods.
 
     Attributes:
         since: its reads show what the log had at this time of the monotonic clock.
@@ -68,6 +69,9 @@ class ReadScope:
     def on_problem(self, problem: str | None) -> None:
         """A wait is long, or has another cause now. None after the wait."""
 
+    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+        """As `WorkMeter.count`."""
+
     async def patiently(self, read: Callable[[], Awaitable[T]], usual_seconds: float = 0.0) -> T:
         """Repeat a read until the tables and the log can serve it. It may take `usual_seconds` anyway."""
         began, is_waiting, backoff = time.monotonic(), False, None
@@ -79,6 +83,7 @@ class ReadScope:
                 self._count(reads=1)
 
         timer = asyncio.get_running_loop().call_later(usual_seconds + _SLOW_SECONDS, begin_waiting)
+        self.count_work(waits=1)
         try:
             while True:
                 try:
@@ -97,6 +102,7 @@ class ReadScope:
                         await asyncio.sleep(backoff.take())
         finally:
             timer.cancel()
+            self.count_work(waits=-1)
             if is_waiting:
                 self._count(reads=-1)
 
@@ -149,17 +155,32 @@ class _InnerScope(ReadScope):
     def on_problem(self, problem: str | None) -> None:
         self._outer.on_problem(problem)
 
+    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+        self._outer.count_work(waits=waits, steps=steps)
+
 
 class _StepScope(_InnerScope):
     """The function of a step. It counts as working while it runs, unless it only waits itself."""
 
     _is_running = False
     _is_counted = False
+    _waits = 0
+    """Its waits for Tidelog, including those that are too short to rest a timeout."""
 
     def set_running(self, *, is_running: bool) -> None:
         with _lock:
             self._is_running = is_running
             self._recount()
+            if not self._waits:
+                self._outer.count_work(steps=1 if is_running else -1)
+
+    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+        with _lock:
+            had_waits = self._waits > 0
+            self._waits += waits
+            if self._is_running and had_waits != (self._waits > 0):
+                steps += 1 if had_waits else -1
+            self._outer.count_work(waits=waits, steps=steps)
 
     def on_waiting(self, *, is_waiting: bool) -> None:
         super().on_waiting(is_waiting=is_waiting)
@@ -222,6 +243,19 @@ def waiting_for_engine(scope: ReadScope | None, reply: Awaitable[T]) -> Awaitabl
     return reply if scope is None else _await_engine(scope, reply)
 
 
+def without_work(scope: ReadScope | None, wait: Awaitable[T]) -> Awaitable[T]:
+    """Await something of Tidelog's. That is no work of the handler, but its timeouts continue."""
+    return wait if scope is None else _await_without_work(scope, wait)
+
+
+async def _await_without_work(scope: ReadScope, wait: Awaitable[T]) -> T:
+    scope.count_work(waits=1)
+    try:
+        return await wait
+    finally:
+        scope.count_work(waits=-1)
+
+
 async def _await_engine(scope: ReadScope, reply: Awaitable[T]) -> T:
     is_waiting = False
 
@@ -231,16 +265,18 @@ async def _await_engine(scope: ReadScope, reply: Awaitable[T]) -> T:
         scope._count(commands=1)  # noqa: SLF001
 
     timer = asyncio.get_running_loop().call_later(_SLOW_SECONDS, begin_waiting)
+    scope.count_work(waits=1)
     try:
         return await reply
     finally:
         timer.cancel()
+        scope.count_work(waits=-1)
         if is_waiting:
             scope._count(commands=-1)  # noqa: SLF001
 
 
 async def working(step: Awaitable[T]) -> T:
-    """Await the function of a step. Meanwhile, the commands of other branches rest no timeout."""
+    """Await the function of a step. Meanwhile, the waits of other branches stop no timeout and no meter."""
     if (outer := read_scope.get()) is None:
         return await step
     scope = _StepScope(outer)

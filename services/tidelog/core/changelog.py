@@ -109,6 +109,7 @@ class InputPositions:
         last_command, last_link: the last record of each input that is completely decided.
         overtaken: an offset of `commands`, and a place in that record's array. The free commands before it
             (`core/order.py`) are decided too. None unless they have overtaken one that waits.
+        behind_since: no undecided command has arrived before this time. None for that of the last decision.
     """
 
     commands: int
@@ -118,6 +119,7 @@ class InputPositions:
     last_command: InputMark | None = None
     last_link: InputMark | None = None
     overtaken: tuple[int, int] | None = None
+    behind_since: Instant | None = field(default=None, compare=False)
 
 
 class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
@@ -125,7 +127,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
 
     Attributes:
         sequence, now, next_pending_number, terms: as in `PartitionState`.
-        commands, links, decided, origin, last_command, last_link: as in `InputPositions`.
+        commands, links, decided, origin, last_command, last_link, behind_since: as in `InputPositions`.
         overtaken: as in `InputPositions`. A release that drops it decides these commands again.
         zones: the release of the time zone database that the next ticks were computed with.
         first_dirty: the first event that the entries of jobs may lack. None if they lack no event.
@@ -146,6 +148,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     last_link: InputMark | None = None
     overtaken: tuple[int, int] | None = msgspec.field(default=None, name="_overtaken")
     is_roster_whole: bool | None = msgspec.field(default=None, name="_is_roster_whole")
+    behind_since: Instant | None = msgspec.field(default=None, name="_behind_since")
 
     @property
     def inputs(self) -> InputPositions:
@@ -158,6 +161,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
             self.last_command,
             self.last_link,
             self.overtaken,
+            self.behind_since,
         )
 
 
@@ -222,6 +226,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         last_command=positions.last_command,
         last_link=positions.last_link,
         overtaken=positions.overtaken,
+        behind_since=positions.behind_since,
         is_roster_whole=None if state.roster.needs_reset else state.roster.is_whole,
     )
     return Change(POSITION_KEY, encode_entry(position))

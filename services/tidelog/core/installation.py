@@ -138,13 +138,20 @@ class Installation:
         return any(entry.declaration.queue == name for entry in self._partitions[0].job_types.values())
 
     def read(
-        self, given: Mapping[str, Json], position: Position, *, is_declared: bool = False
+        self,
+        given: Mapping[str, Json],
+        position: Position,
+        *,
+        is_declared: bool = False,
+        arrived_at: Instant | None = None,
     ) -> Iterator[Output]:
         """As `command`, for the fields that a sender has written. A job gets what its type declares."""
         command = as_declared(self._partitions[0], parse_command(given), given, is_declared=is_declared)
-        return self.command(command, position)
+        return self.command(command, position, arrived_at)
 
-    def command(self, command: Command | Invalid, position: Position) -> Iterator[Output]:
+    def command(
+        self, command: Command | Invalid, position: Position, arrived_at: Instant | None = None
+    ) -> Iterator[Output]:
         """Decide a command in its partition, and then the messages that it sends to others."""
         target = None if isinstance(command, Invalid) else partition_for(command, len(self._partitions))
         if isinstance(target, Invalid):
@@ -152,7 +159,7 @@ class Installation:
         state = self._partitions[target or 0]
         if self._messages and turn_of(command, state) is AFTER_MESSAGES:
             yield from self._deliver_early(state)
-        yield from self._outputs(decide(state, command, self._now, position))
+        yield from self._outputs(decide(state, command, self._now, position, arrived_at))
         yield from self._deliver()
 
     def ping(self, queue: QueueName) -> Iterator[Output]:

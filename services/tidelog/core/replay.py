@@ -16,7 +16,7 @@ from tidelog_events.wire import derive, encode
 START = Instant(1_767_225_600 * SECOND)
 """2026-01-01T00:00:00Z. If `at` is a number, it counts seconds from here."""
 
-_KEYS = frozenset({"at", "command", "down_until"})
+_KEYS = frozenset({"at", "command", "arrived_at", "down_until"})
 
 
 class BadInput(TidelogError):
@@ -31,6 +31,7 @@ class Line:
     at: Instant
     command: Json = None
     down_until: Instant | None = None
+    arrived_at: Instant | None = None
 
 
 def read_line(number: int, raw: bytes) -> Line | None:
@@ -49,9 +50,16 @@ def read_line(number: int, raw: bytes) -> Line | None:
         raise BadInput(f"line {number}: must be a JSON object")
     for key in fields:
         if key not in _KEYS:
-            raise BadInput(f"line {number}: unknown key {key!r}; expected at, command or down_until")
+            raise BadInput(
+                f"line {number}: unknown key {key!r}; expected at, command, arrived_at or down_until"
+            )
     at = _instant(number, "at", fields.get("at"))
     command = fields.get("command")
+    if "arrived_at" in fields:
+        arrived_at = _instant(number, "arrived_at", fields["arrived_at"])
+        if command is None or "down_until" in fields or arrived_at >= at:
+            raise BadInput(f"line {number}: arrived_at needs a command, and must be before at")
+        return Line(number, at, command, arrived_at=arrived_at)
     if "down_until" not in fields:
         return Line(number, at, command)
     if "command" in fields:
@@ -105,7 +113,9 @@ class Replay:
         if line.down_until is not None:
             yield from self._installation.skip_to(line.down_until)
         elif line.command is not None:
-            yield from self._installation.read(_with_command_id(line), (line.number,))
+            yield from self._installation.read(
+                _with_command_id(line), (line.number,), arrived_at=line.arrived_at
+            )
 
 
 def _with_command_id(line: Line) -> dict[str, Json]:

@@ -27,6 +27,7 @@ from tidelog_events.commands import (
     StepCommand,
 )
 from tidelog_events.completion import TypedT, as_sent
+from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import Json, dumps
 from tidelog_events.parsing import read_object
 from tidelog_events.steps import StepKind
@@ -74,7 +75,11 @@ def split_command(command: Command) -> tuple[bytes, tuple[Header, ...]]:
         command = replace(command, wait_ends=None)
     elif type(command) is Enqueue or type(command) is PutSchedule:
         command, headers = _split_completion(command)
-    elif type(command) is Report or (type(command) is RecordStep and command.kind is StepKind.CALL):
+    elif type(command) is Report:
+        command, of_work = _split_work(command)
+        value, of_entries = _split_entries(encode_command(command))
+        return value, headers + of_work + of_entries
+    elif type(command) is RecordStep and command.kind is StepKind.CALL:
         value, of_entries = _split_entries(encode_command(command))
         return value, headers + of_entries
     return encode_command(command), headers
@@ -88,6 +93,16 @@ def _split_completion(command: TypedT) -> tuple[TypedT, tuple[Header, ...]]:
     values = {name: getattr(command, name, None) for name in _OF_COMPLETION}
     stated = {name: value for name, value in values.items() if value not in (None, ())}
     return sent, ((_FIELDS_OF_0_13, encode(stated)),)
+
+
+def _split_work(command: Report) -> tuple[Report, tuple[Header, ...]]:
+    """Nearly every row has `worked`, so the header has a plain list with a number or null for each."""
+    rows = command.outcomes
+    worked = [None if row.worked is None else row.worked / SECOND for row in rows]
+    if worked.count(None) == len(rows):
+        return command, ()
+    command = replace(command, outcomes=[replace(row, worked=None) for row in rows])
+    return command, ((_FIELDS_OF_0_13, encode({"worked": worked})),)
 
 
 def _split_entries(value: bytes) -> tuple[bytes, tuple[Header, ...]]:
@@ -141,8 +156,13 @@ def add_new_fields(given: dict[str, Json], headers: Iterable[tuple[str, bytes | 
     for name, value in headers:
         if name in _NEW_FIELDS:
             new = read_object(value)
-            _add_to_each(_objects_in(given.get("outcomes")), new.pop("outcomes", None))
-            _add_to_each(_entries_in(given), new.pop("entries", None))
+            if "outcomes" in new:
+                _add_to_each(_objects_in(given.get("outcomes")), new.pop("outcomes"))
+            if "entries" in new:
+                _add_to_each(_entries_in(given), new.pop("entries"))
+            if isinstance(worked := new.pop("worked", None), list):
+                for row, seconds in zip(_objects_in(given.get("outcomes")), worked, strict=False):
+                    row["worked"] = seconds
             given |= new
 
 

@@ -13,13 +13,14 @@ import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from math import ceil
-from typing import Final, cast
+from typing import Final, TypeAlias, cast
 
 from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
 
 from tidelog.app import App
 from tidelog.client.sending.inbox import Inbox
-from tidelog.log.command_headers import split_command
+from tidelog.log.command_headers import Header, split_command
 from tidelog.log.port import Log, NewRecord
 from tidelog.roles.worker.driver.attempts import CANCEL_SECONDS
 from tidelog.roles.worker.driver.driver import WorkerHangs
@@ -35,6 +36,7 @@ from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim, Report
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import ClientId, JobId, QueueName, partition_of, queue_of
+from tidelog_events.instants import Micros
 from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.replies import ClaimReply
 
@@ -44,6 +46,9 @@ _CLOSE_ON_EXEC: Final = 1
 _REPORT_SECONDS: Final = 10.0
 _EXIT_SECONDS: Final = 2.0
 """The limit for flushing the logs, whose locks a hanging handler may hold."""
+
+_Command: TypeAlias = tuple[QueueName, bytes, tuple[Header, ...]]
+"""The key, the value and the headers of a record."""
 
 
 def warn_of_short_lease(app: App, settings: WorkerSettings) -> None:
@@ -82,7 +87,7 @@ def exit_if_hanging(lifeline: int, ended: Future[list[JobId]]) -> None:
     error = ended.exception()
     if isinstance(error, WorkerHangs):
         try:
-            if reports := [(report.queue, split_command(report.command)[0]) for report in error.reports]:
+            if reports := [(report.queue, *split_command(report.command)) for report in error.reports]:
                 with os.fdopen(lifeline, "wb", closefd=False) as parent:
                     parent.write(msgpack.encode(reports))
             threading.Timer(_EXIT_SECONDS, os._exit, [EXIT_RETIRED]).start()
@@ -94,7 +99,7 @@ def exit_if_hanging(lifeline: int, ended: Future[list[JobId]]) -> None:
 async def send_reports(settings: Settings, message: bytes) -> None:
     """Append the reports that a worker has passed on. Call this once its process group was killed."""
     try:
-        reports = msgpack.decode(message, type=list[tuple[QueueName, bytes]])
+        reports = msgpack.decode(message, type=list[_Command])
         async with asyncio.timeout(_REPORT_SECONDS), open_log(settings) as log:
             await _append(log, settings.topics.commands, reports)
     except (TidelogError, TimeoutError, DecodeError) as error:
@@ -118,21 +123,25 @@ async def watch_worker(app: App, lease_seconds: float, worker: RoleProcess) -> b
     with suppress(TidelogError, TimeoutError):
         async with asyncio.timeout(_REPORT_SECONDS), open_log(app.settings) as log:
             await (inbox := Inbox(log, topics, ClientId(worker_id))).start()
-            await _append(log, topics.commands, [(claim.queue, encode_command(claim)) for claim in claims])
+            await _append(
+                log, topics.commands, [(claim.queue, encode_command(claim), ()) for claim in claims]
+            )
             while unanswered:
                 for reply in await inbox.read(timeout=_REPORT_SECONDS):
                     if isinstance(reply, ClaimReply):
                         for job in reply.jobs:
-                            rows.setdefault((job.job_id, job.lease), returned(job))
+                            rows.setdefault((job.job_id, job.lease), replace(returned(job), worked=Micros(0)))
                         unanswered -= set() if reply.more else {reply.command_id}
     reports = [(queue_of(row.job_id), Report(worker_id=worker_id, outcomes=[row])) for row in rows.values()]
     await send_reports(
-        app.settings, msgpack.encode([(queue, encode_command(each)) for queue, each in reports])
+        app.settings, msgpack.encode([(queue, *split_command(each)) for queue, each in reports])
     )
     return True
 
 
-async def _append(log: Log, topic: str, commands: list[tuple[QueueName, bytes]]) -> None:
+async def _append(log: Log, topic: str, commands: list[_Command]) -> None:
     count, producer = await log.partitions(topic), await log.producer()
-    records = [NewRecord(topic, partition_of(q, count), q.encode(), value) for q, value in commands]
+    records = [
+        NewRecord(topic, partition_of(q, count), q.encode(), value, headers) for q, value, headers in commands
+    ]
     await producer.append(records, timeout=_REPORT_SECONDS)

@@ -27,7 +27,7 @@ from tidelog.util.redaction import Redact, redacted
 from tidelog_events.causes import attempt_timed_out
 from tidelog_events.commands import Failure, Outcome, ReturnedOutcome
 from tidelog_events.identity import queue_of
-from tidelog_events.instants import Instant
+from tidelog_events.instants import Instant, Micros, from_seconds
 
 logger = logging.getLogger("tidelog.worker")
 
@@ -51,6 +51,12 @@ class _StuckWorker(NamedTuple):
         """Whether an attempt is to blame, or had failed already. The job of any other attempt is released."""
         return attempt in self.culprits or attempt.has_failed
 
+    def work_of(self, attempt: AttemptEntry) -> Micros:
+        """An attempt that must fail has worked for its whole timeout. The jobs of a chunk share that time."""
+        call = attempt.served_by or attempt.key
+        jobs = [each for each in self.attempts if (each.served_by or each.key) == call]
+        return from_seconds((attempt.timeout or 0) / len(jobs))
+
 
 async def kill_if_stuck(
     worker: RoleProcess, redact: Redact, lease_seconds: float
@@ -63,7 +69,9 @@ async def kill_if_stuck(
     outcomes: list[Outcome] = []
     for attempt in stuck.attempts:
         if stuck.must_fail(attempt):
-            outcomes.append(_fail(attempt, tracebacks[attempt.key], is_culprit=attempt in stuck.culprits))
+            failure = _fail(attempt, tracebacks[attempt.key], is_culprit=attempt in stuck.culprits)
+            failure.worked = stuck.work_of(attempt)
+            outcomes.append(failure)
         else:
             outcomes.append(_release(attempt))
     return outcomes, [entry for entry in stuck.entries if isinstance(entry, bytes)]
@@ -132,12 +140,13 @@ def _fail(attempt: AttemptEntry, traceback: str, *, is_culprit: bool) -> Failure
 
 
 def _release(attempt: AttemptEntry) -> ReturnedOutcome:
-    """The outcome of a bystander, whose job keeps its place in the queue."""
+    """The outcome of a bystander, whose job keeps its place in the queue. The measure of its work is lost."""
     return ReturnedOutcome(
         job_id=attempt.key.job_id,
         attempt=attempt.attempt,
         lease=attempt.key.lease,
         next_due=Instant(attempt.due_time),
+        worked=Micros(0),
     )
 
 

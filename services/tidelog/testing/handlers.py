@@ -26,7 +26,7 @@ from tidelog.testing.replays import HandlerPaths
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
 from tidelog.util.clock import pause
 from tidelog.util.threads import DaemonThreads, Work
-from tidelog_events.instants import Instant
+from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds
 
@@ -68,6 +68,7 @@ class VirtualExecutor(HandlerExecutor):
         self._paths = paths
         self._loop = loop
         self._timers = timers
+        self._began = timers.now()
         self._patience = patience
         self._pool = DaemonThreads("tidelog-harness")
         self._attempts: dict[LeaseKey | VirtualAttempt, VirtualAttempt] = {}
@@ -84,6 +85,9 @@ class VirtualExecutor(HandlerExecutor):
 
     def now(self) -> Instant:
         return self._timers.now()
+
+    def monotonic(self) -> float:
+        return (self._timers.now() - self._began) / SECOND
 
     def cancel_signal(self, grant: Grant) -> CancelSignal:
         attempt = self._new_attempt(f"{grant.job_id} ({grant.wire_name})")

@@ -153,7 +153,7 @@ def as_arguments(record: Record, name: str) -> bytes:
 
 
 def _stored_record(record: Record, *, is_json: bool) -> StoredRecord:
-    topic, partition, offset, key, value, headers, timestamp = record
+    topic, partition, offset, key, value, headers, timestamp, _ = record
     stored_headers = tuple((name, _stored(text)) for name, text in headers)
     stored = StoredRecord(_RecordHead(topic, partition, offset, timestamp, _stored(key), stored_headers))
     if json := NULL if value is None else is_json and _json(value):

@@ -22,8 +22,8 @@ from tests.providers.waiting import until
 from tidelog import App, Client, HistoryIncomplete, JobContext, Retry, Snooze, StrictContext, UnknownQueue
 from tidelog.core.installation import Installation as Core
 from tidelog.explain.past.answers import PastQuestion
+from tidelog.explain.past.facts import facts_in
 from tidelog.explain.past.reading import read_past
-from tidelog.explain.past.tally import facts_in
 from tidelog.explain.past.worksheet import Worksheet
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition
@@ -161,16 +161,17 @@ async def test_the_figures_equal_the_ledger_of_the_handlers(site, tmp_path):
         own = [run for run in runs if run.job_id == job.job_id]
         assert (job.concurrency_key, job.attempts) == (own[0].key, len(own))
         assert job.failed_attempts == sum(run.has_failed for run in own)
-        # A lease begins before its handler, and ends after it.
         handled = sum((run.ended - run.began).total_seconds() for run in own)
         last = period["until"] if job.terminal_at is None else job.terminal_at.to_datetime()
         lifetime = (last - max(since, job.enqueued_at.to_datetime())).total_seconds()
-        assert handled <= job.work_seconds <= lifetime - job.wait_seconds + 1e-6
+        assert job.work_seconds <= lifetime
+        if job.wire_name == "send":  # the ledger of a durable handler includes its waits for the engine
+            assert handled - 1e-4 <= job.work_seconds <= handled + 0.25
     usage = {(each.queue, each.concurrency_key): each async for each in client.key_usage(**period)}
     attempts = Counter((run.job_id.partition("/")[0], run.key) for run in runs)
     assert {name: each.attempts for name, each in usage.items()} == attempts
     acme = usage["hooks", "acme"]
-    assert (acme.jobs, acme.succeeded, acme.failed, acme.failed_attempts) == (9, 6, 3, 8)
+    assert (acme.jobs, acme.succeeded, acme.failed, acme.failed_attempts) == (8, 6, 3, 8)
 
     settings = {name: getattr(site.settings, name) for name in ("log", "postgres", "prefix")}
     installation = Installation(tmp_path).having(**settings)
@@ -181,7 +182,7 @@ async def test_the_figures_equal_the_ledger_of_the_handlers(site, tmp_path):
     assert (rows[0]["tags"], "swordfish" in lines.stdout) == ([{"tenant": "zenith"}], False)
     table = await run_command(installation, *asking, "--queue", "hooks", "--key", "acme", "--by-key")
     assert (table.returncode, table.stderr) == (0, "")
-    assert table.stdout.splitlines()[1].split()[:8] == ["hooks", "acme", "9", "6", "3", "0", "16", "8"]
+    assert table.stdout.splitlines()[1].split()[:8] == ["hooks", "acme", "8", "6", "3", "0", "16", "8"]
     misspelt = await run_command(installation, *asking, "--queue", "hoks", "--by-key", "--json")
     assert (misspelt.returncode, "There is no queue hoks" in misspelt.stderr) == (1, True)
     later = period["until"] + timedelta(days=1)
@@ -206,12 +207,22 @@ def test_the_command_names_what_is_wrong(tmp_path, arguments, message):
     assert (result.exit_code > 0, message in result.stderr) == (True, True), result.output
 
 
+def as_of_0_12(event):
+    """An event without the fields that 0.12.0 did not write."""
+    new = {"enqueued_at", "enqueue_sequence", "wait_seconds", "work_seconds", "arrived_at"}
+    if event.TYPE != "enqueued":
+        new.add("concurrency_key")
+    fields = orjson.loads(encode_transition(event))
+    return orjson.dumps({name: value for name, value in fields.items() if name not in new})
+
+
 class OldLog:
     """A log with the events of the last 100 days. `busy` and `idle` are in two partitions."""
 
     def __init__(self, log, topics):
         self.log, self.topics, self.today = log, topics, wall_clock()
         self.core = Core(4, now=self.ago(100))
+        self.is_of_0_12 = False
         assert partition_of("busy", 4) != partition_of("idle", 4)
 
     def ago(self, days):
@@ -224,7 +235,8 @@ class OldLog:
         outputs = list(self.core.pass_time(self.ago(days_ago)))
         outputs += (output for command in commands for output in self.core.command(command, ()))
         events = [each for each in outputs if isinstance(each, Transition)]
-        await self.append(*((each.partition, each.record_key, encode_transition(each)) for each in events))
+        encode = as_of_0_12 if self.is_of_0_12 else encode_transition
+        await self.append(*((each.partition, each.record_key, encode(each)) for each in events))
 
     async def append(self, *records):
         new = [
@@ -252,7 +264,30 @@ def enqueue(job_id, key="acme"):
     return Enqueue(job_id=job_id, wire_name="send", concurrency_key=key)
 
 
-async def test_the_key_of_a_job_is_found_long_before_the_period(old):
+async def test_a_question_reads_only_its_period(old):
+    await old.decide(90, *(enqueue(f"busy/{name}", "other") for name in ("first", "second")))
+    await old.decide(50, *(enqueue(f"busy/{number}") for number in range(50)))
+    await old.decide(2, enqueue("busy/new"), Cancel(job_id="busy/second"), Cancel(job_id="busy/first"))
+    progress = []
+    jobs = await old.jobs(7, on_progress=lambda *done: progress.append(done))
+    assert progress[-1] == (3, 3)
+    assert [(job.job_id, job.concurrency_key, job.enqueued_at) for job in jobs] == [
+        ("busy/first", "other", old.ago(90)),
+        ("busy/second", "other", old.ago(90)),
+        ("busy/new", "acme", old.ago(2)),
+    ]
+
+
+async def test_a_job_keeps_its_key_after_the_log_has_lost_its_enqueue(old):
+    await old.decide(20, enqueue("busy/lost"), enqueue("busy/keyless", None))
+    await old.delete_all_of("busy")
+    await old.decide(10, enqueue("busy/kept"))
+    await old.decide(2, Cancel(job_id="busy/lost"), Cancel(job_id="busy/keyless"))
+    assert [job.concurrency_key for job in await old.jobs(7)] == ["acme", None]
+
+
+async def test_the_key_of_an_old_event_is_found_long_before_the_period(old):
+    old.is_of_0_12 = True
     await old.decide(90, enqueue("busy/renewal", "former owner"), Cancel(job_id="busy/renewal"))
     await old.decide(80, enqueue("busy/renewal"))
     await old.decide(50, *(enqueue(f"busy/{number}", "other") for number in range(2_500)))
@@ -262,6 +297,7 @@ async def test_the_key_of_a_job_is_found_long_before_the_period(old):
 
 
 async def test_the_jobs_of_another_queue_do_not_send_the_reader_back(old):
+    old.is_of_0_12 = True
     other = next(name for name in map(str, range(99)) if partition_of(name, 4) == partition_of("busy", 4))
     await old.decide(50, *(enqueue(f"busy/{number}") for number in range(50)))
     await old.decide(2, enqueue("busy/new"), enqueue(f"{other}/new"), Cancel(job_id=f"{other}/new"))
@@ -271,15 +307,22 @@ async def test_the_jobs_of_another_queue_do_not_send_the_reader_back(old):
     assert progress[-1] == (3, 3)
 
 
-async def test_a_job_waits_until_its_handler_begins(old):
+@pytest.mark.parametrize(
+    "old_days", [(), (9, 8, 7, 6, 3), (9, 8, 7), (6, 3)], ids=["new", "old", "upgrade", "rollback"]
+)
+async def test_a_job_waits_until_its_handler_begins(old, old_days):
     claim = Claim(worker_id="w", queue="busy", lease_seconds=Micros(9 * DAY * SECOND))
     unstarted = ReturnedOutcome(job_id="busy/1", attempt=1, unstarted=True)
     held_for_a_day = Success(job_id="busy/1", attempt=2, waited=Micros(DAY * SECOND))
-    await old.decide(9, enqueue("busy/1"))
-    await old.decide(8, claim)
-    await old.decide(7, Report(worker_id="w", outcomes=[unstarted]))
-    await old.decide(6, claim)
-    await old.decide(3, Report(worker_id="w", outcomes=[held_for_a_day]))
+    for day, command in (
+        (9, enqueue("busy/1")),
+        (8, claim),
+        (7, Report(worker_id="w", outcomes=[unstarted])),
+        (6, claim),
+        (3, Report(worker_id="w", outcomes=[held_for_a_day])),
+    ):
+        old.is_of_0_12 = day in old_days
+        await old.decide(day, command)
     for days in (10, 4):
         (job,) = await old.jobs(days)
         assert (job.attempts, job.wait_seconds, job.work_seconds) == (1, 4 * DAY, 2 * DAY)
@@ -326,7 +369,8 @@ def test_the_events_of_every_release_count():
     assert [event for event in events if facts_in(event) is None] == []
 
 
-async def test_a_job_whose_enqueue_is_lost_may_belong_to_any_key(old):
+async def test_an_old_event_whose_enqueue_is_lost_may_belong_to_any_key(old):
+    old.is_of_0_12 = True
     await old.decide(20, enqueue("busy/lost"))
     await old.delete_all_of("busy")
     await old.decide(10, enqueue("busy/kept"))

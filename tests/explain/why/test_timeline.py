@@ -24,7 +24,7 @@ def test_the_parts_are_what_the_core_saw():
                 span.add(event)
             story.check(account(span, QueuePast(START, QueueRow(queue=QUEUE, partition=0)), story.now))
             kinds |= {kind for _, kind, _ in story.truth[job.job_id]}
-    assert kinds == set(TimeKind) - {"unknown", "unique_key"}
+    assert kinds == set(TimeKind) - {"unknown", "unique_key", "engine_behind"}
 
 
 @pytest.mark.parametrize("name", ["rate", "key_rate"])

@@ -387,7 +387,9 @@ def test_a_job_is_returned_if_the_application_has_closed_its_event_loop() -> Non
     jobs.declare(work)
     jobs.start("work")
     [ended] = jobs.events
-    assert ended.outcome == ReturnedOutcome(job_id="q/1", attempt=1, lease=1, next_due=0, unstarted=True)
+    assert ended.outcome == ReturnedOutcome(
+        job_id="q/1", attempt=1, lease=1, next_due=0, unstarted=True, worked=0
+    )
 
 
 def defect(*_: object, **__: object) -> None:

@@ -133,7 +133,7 @@ class ResultMethods(EnqueueMethods):
                 is_enqueued, limit = True, watch.seconds_left + _LATE_SECONDS if self.reads.lags else None
                 if self._on_wait is not None:
                     self._on_wait()
-                return await self._output(watch, new.wire_name, returns, limit)
+                return await self.reads.without_work(self._output(watch, new.wire_name, returns, limit))
             except (*_OF_VALUES, ClientClosed, NoProjection, LogError, ProjectionError) as error:
                 if not is_enqueued and not isinstance(error, ClientClosed):  # nothing was sent
                     raise
@@ -177,7 +177,7 @@ class ResultMethods(EnqueueMethods):
             EndWatch(self._dispatcher, check_job_id(job_id), in_seconds(timeout)) as watch,
             self._reporting_a_long_wait(),
         ):
-            return await self._output(watch, wire_name, returns)
+            return await self.reads.without_work(self._output(watch, wire_name, returns))
 
     @contextmanager
     def _reporting_a_long_wait(self) -> Iterator[None]:
@@ -211,7 +211,7 @@ class ResultMethods(EnqueueMethods):
             WaitTimeout: the job did not end within `timeout` seconds, or is not in Postgres.
             ProjectionBehind: as for `get`.
         """
-        return await self._wait(check_job_id(job_id), in_seconds(timeout))
+        return await self.reads.without_work(self._wait(check_job_id(job_id), in_seconds(timeout)))
 
     async def _wait(self, known: JobId, timeout: float, dependent: JobId | None = None) -> JobRecord:
         """As `wait`. If the job is a parent of `dependent`, and was purged, it raises `ParentPurged`."""

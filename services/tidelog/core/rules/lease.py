@@ -120,6 +120,7 @@ def _expire_lease(decision: Decision, job: Job) -> None:
             attempt=job.attempt,
             worker_id=job.lease_owner,
             started_at=job.leased_at,
+            wait_seconds=None if job.leased_at is None else job.wait_until(job.leased_at),
             due_time=after.due_time,
             terminal_at=decision.now if is_dead_letter else None,
             terminal_cause=after.terminal_cause,

@@ -29,14 +29,14 @@ from tidelog_events.commands import (
     Unroutable,
 )
 from tidelog_events.identity import JobId, WorkerId
-from tidelog_events.instants import later
+from tidelog_events.instants import Instant, Micros, later
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import SUCCEEDED, JobState
 from tidelog_events.steps import JobWait, WaitKind
 from tidelog_events.transitions import (
+    AttemptEnd,
     Cancelled,
     DeadLettered,
-    JobTransition,
     Quarantined,
     RetryScheduled,
     Returned,
@@ -161,7 +161,7 @@ def _apply_return(
         save_cursor(decision, job, command, row.cursor)
 
     if row.wait is not None and must_stop:
-        _end_attempt(decision, command, job, CancelledOutcome(job_id=row.job_id, attempt=row.attempt))
+        _end_attempt(decision, command, job, CancelledOutcome(**_same_attempt(row)))
     else:
         _end_attempt(decision, command, job, row, wait=wait)
     if next_calls:
@@ -172,9 +172,7 @@ def _apply_return(
 def _turn_to_undos(decision: Decision, command: Report, job: Job, row: Outcome) -> RowResult:
     """Start the undos of a cancelled job. Even a failure does, since a dead letter drops the request."""
     reason = "it runs its undos" + (f" after {row.error}" if type(row) is Failure else "")
-    returned = ReturnedOutcome(
-        job_id=row.job_id, attempt=row.attempt, reason=cut_text(reason, MAX_TEXT_BYTES)
-    )
+    returned = ReturnedOutcome(**_same_attempt(row), reason=cut_text(reason, MAX_TEXT_BYTES))
     decision.emit(_event_of(decision, command, job, returned, (), None))
     decision.cancel(job, job.cancel_cause(row.cause if type(row) is CancelledOutcome else None))
     return RowResult.APPLIED
@@ -183,8 +181,14 @@ def _turn_to_undos(decision: Decision, command: Report, job: Job, row: Outcome) 
 def _while_undoing(row: Outcome, undos: Undos) -> Outcome:
     """Quarantine a job whose worker would end it without its undos."""
     if type(row) is Success or (type(row) is CancelledOutcome and undos.pending):
-        return Unroutable(job_id=row.job_id, attempt=row.attempt, reason="its worker does not run undos")
+        return Unroutable(**_same_attempt(row), reason="its worker does not run undos")
     return row
+
+
+def _same_attempt(row: Outcome) -> dict[str, Any]:
+    """The fields for an outcome that takes the place of a reported one."""
+    worked = Micros(0) if type(row) is ReturnedOutcome and row.unstarted else row.worked
+    return {"job_id": row.job_id, "attempt": row.attempt, "waited": row.waited, "worked": worked}
 
 
 def _end_attempt(
@@ -221,18 +225,15 @@ def _event_of(
     row: Outcome,
     follow_ups: tuple[JobId, ...],
     wait: JobWait | None,
-) -> JobTransition:
+) -> AttemptEnd:
     fields: Any = decision.transition_fields(job)
     fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
-    fields["started_at"] = job.leased_at
     now = decision.now
-    if row.waited and job.leased_at is not None:
-        fields["started_at"] = min(later(job.leased_at, row.waited), now)
     match row:
         case Success():
             fields["output"], fields["add_tags"], fields["terminal_at"] = row.output, row.add_tags, now
             fields["state"], fields["follow_ups"] = SUCCEEDED, follow_ups
-            event: JobTransition = Succeeded(**fields)
+            event: AttemptEnd = Succeeded(**fields)
         case Failure():
             fields |= {"error": row.error, "failure_detail": row.failure_detail, "add_tags": row.add_tags}
             due = job.retry.next_attempt(job.charged, now, job.deadline, row.next_due)
@@ -261,4 +262,21 @@ def _event_of(
             event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)
         case _:
             assert_never(row)
+    if job.leased_at is not None:
+        _add_times(decision, event, job, job.leased_at, row)
     return event
+
+
+def _add_times(decision: Decision, event: AttemptEnd, job: Job, leased_at: Instant, row: Outcome) -> None:
+    """Say when the attempt started, and how long it has waited and worked. No work outlasts its lease."""
+    started_at = min(later(leased_at, row.waited), decision.now) if row.waited else leased_at
+    event.started_at = started_at
+    if type(row) is ReturnedOutcome and row.unstarted:
+        return
+    event.wait_seconds = job.wait_until(started_at)
+    if row.worked is None:
+        event.work_seconds = Micros(max((decision.arrived_at or decision.now) - started_at, 0))
+    elif row.worked > decision.now - leased_at:
+        event.work_seconds = Micros(decision.now - leased_at)
+    else:
+        event.work_seconds = row.worked

@@ -126,6 +126,8 @@ class DirtyJobs:
                 job.ordinal = event.ordinal
             if isinstance(event, Leased):
                 job.set_lease(event)
+            elif isinstance(event, Released):
+                job.note_due_time(event)
             elif isinstance(event, StepRecorded | StepsDropped | CursorSaved):
                 job.update_journal(event)
             self._add(event)

@@ -32,14 +32,16 @@ class PastJob:
     """What a job did in a period. `Client.past_jobs` yields it.
 
     Attributes:
-        enqueued_at: None if the log no longer has the enqueue. `concurrency_key` is then unknown too.
+        enqueued_at: None if an earlier release has written its events, and the log no longer has the enqueue.
+            `concurrency_key` is then unknown too.
         state, tags: as they were at the end of the period.
         terminal_at: when it ended. None if it had not ended by the end of the period.
-        cause: its last error or terminal cause, even if it has succeeded since; at most 200 characters.
+        cause: its last error or terminal cause in the period, even if it has succeeded since. It has at most
+            200 characters.
         attempts: those that ended in the period, even with a snooze or a durable wait.
         failed_attempts: those of them that failed, or whose lease expired.
         wait_seconds: how long the job was due before these attempts started, in total.
-        work_seconds: how long these attempts lasted for the engine, in total. The handler's time is less.
+        work_seconds: how long its handler worked in these attempts, in total.
     """
 
     job_id: JobId
@@ -63,9 +65,9 @@ class KeyUsage:
 
     Attributes:
         concurrency_key: None for the jobs without one.
-        jobs: how many changed their state in the period.
-        succeeded, failed, cancelled: how many of them were in that state at the end of the period. `failed`
-            means dead-lettered or quarantined.
+        jobs: how many were enqueued in the period.
+        succeeded, failed, cancelled: how often a job ended like that in the period. `failed` means
+            dead-lettered or quarantined.
         attempts, failed_attempts, wait_seconds, work_seconds: the sums of the fields of `PastJob`.
         longest_wait_seconds: the longest wait before a single attempt.
     """

@@ -80,7 +80,7 @@ async def _read_period(
 async def _read_earlier(
     log: Log, source: TopicPartition, end: int, sheet: Worksheet, progress: _OffsetCounter
 ) -> None:
-    """Go back from the period in growing windows, until each of its jobs has its enqueue."""
+    """Go back from the period in growing windows, until each job with an old event has its enqueue."""
     window = _FIRST_WINDOW
     while sheet.seeks_enqueues and end > (first := await log.start_offset(source)):
         start = max(end - window, first)

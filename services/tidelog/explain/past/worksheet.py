@@ -1,8 +1,9 @@
 """Turns the events of a period into its answer, in bounded memory.
 
 A job is tallied in memory from its enqueue on. That is not possible for a job that arrives while the memory
-is full, or that was enqueued before the period, since only the enqueue has the concurrency key. The events of
-such jobs are *set aside* in a temporary file, sorted by job, and are tallied at the end of their partition.
+is full, or that was enqueued before the period. The events of such jobs are *set aside* in a temporary file,
+sorted by job, and are tallied at the end of their partition. Only the events of earlier releases need
+anything from before the period (`old_data.py`).
 
 The answer grows in that file too. Each table is stored in the order in which it is read, so no statement has
 to sort, and none blocks the event loop for long.
@@ -11,25 +12,26 @@ to sort, and none blocks the event loop for long.
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterable, Sequence
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
 from tidelog.explain.past.answers import HistoryIncomplete, KeyUsage, PastJob, PastQuestion
-from tidelog.explain.past.tally import ENQUEUED, EventFacts, JobTally, facts_in, has_tags, read_tags
+from tidelog.explain.past.facts import ENQUEUED, EventFacts, facts_in, has_tags, read_tags
+from tidelog.explain.past.tally import JobTally
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.instants import SECOND, Instant, from_datetime, to_datetime
-from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, JobState
+from tidelog_events.states import SUCCEEDED
 from tidelog_events.transitions import Purged
+from tidelog_events.usage import Usage
 
 if TYPE_CHECKING:
     from tidelog.log.port import Record
 
 MAX_JOBS_IN_MEMORY: Final = 50_000
 _ROWS_PER_TURN: Final = 1_000
-_MICROSECOND: Final = timedelta(microseconds=1)
+_NO_USAGE: Final = Usage()
 _FORGETS_JOB: Final = (ENQUEUED, Purged.TYPE)
 """After these events, the id no longer means the same job."""
 
@@ -142,11 +144,10 @@ class Worksheet:
 
     def _seek_enqueues(self, events: Iterable[EventFacts]) -> None:
         groups = self.question.tag_groups
-        changes = (event for event in events if event.ordinal is not None and event.type != ENQUEUED)
         rows = [
             {"job_id": event.job_id, "sequence": event.sequence}
-            for event in changes
-            if not groups or has_tags(event.tags_after(), groups)
+            for event in events
+            if event.is_old and (not groups or has_tags(event.tags_after(), groups))
         ]
         self._write(_SEEK, rows)
 
@@ -204,7 +205,8 @@ class Worksheet:
         if key is not None:
             jobs = [job for job in jobs if job.concurrency_key == key]
         if question.by_key:
-            self._write(_ADD_USAGE, [_usage_row(job) for job in jobs if job.enqueued_at is not None])
+            jobs = [job for job in jobs if job.enqueued_at is not None and job.usage != _NO_USAGE]
+            self._write(_ADD_USAGE, list(map(_usage_row, jobs)))
         else:
             self._write("INSERT INTO jobs VALUES (?, ?, ?, ?)", [_job_row(job) for job in jobs])
 
@@ -273,15 +275,15 @@ def _usage_row(job: JobTally) -> tuple[object, ...]:
     return (
         queue_of(job.job_id),
         job.concurrency_key or "",  # a primary key cannot be null
-        1,
-        int(job.state is SUCCEEDED),
-        int(job.state in REQUEUEABLE_STATES),
-        int(job.state is JobState.CANCELLED),
-        job.attempts,
-        job.failed_attempts,
-        job.wait // _MICROSECOND,
-        job.longest_wait // _MICROSECOND,
-        job.work // _MICROSECOND,
+        job.usage.enqueued,
+        job.usage.succeeded,
+        job.usage.failed,
+        job.usage.cancelled,
+        job.usage.attempts,
+        job.usage.failed_attempts,
+        job.usage.wait,
+        job.longest_wait,
+        job.usage.work,
     )
 
 
@@ -304,8 +306,8 @@ def _past_job(job: JobTally) -> PastJob:
         state=job.state,
         terminal_at=from_datetime(job.changed_at) if job.state.is_terminal else None,
         cause=job.cause,
-        attempts=job.attempts,
-        failed_attempts=job.failed_attempts,
-        wait_seconds=job.wait.total_seconds(),
-        work_seconds=job.work.total_seconds(),
+        attempts=job.usage.attempts,
+        failed_attempts=job.usage.failed_attempts,
+        wait_seconds=job.usage.wait / SECOND,
+        work_seconds=job.usage.work / SECOND,
     )

@@ -3,7 +3,7 @@
 Each microsecond is booked once, on the first `TimeKind` that applies. So the parts always add up.
 """
 
-from bisect import insort
+from bisect import bisect_right, insort
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import chain, repeat
@@ -15,15 +15,17 @@ from msgspec.structs import replace
 from tidelog.core.evolve import rate_of
 from tidelog.core.state.keys import NO_RATE, succeed_for_key
 from tidelog.core.state.limits import TokenBucket
+from tidelog.core.state.timers import earliest
 from tidelog.explain.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog.inspection.spans import was_running
 from tidelog_events import transitions as events
 from tidelog_events.identity import ALL_QUEUES, JobId
-from tidelog_events.instants import Instant
+from tidelog_events.instants import SECOND, Instant
 from tidelog_events.limits import Rate
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.steps import WaitKind
+from tidelog_events.usage import due_since, has_usage_facts
 from tidelog_projections.read.diagnostics import MAX_HOLDERS
 
 if TYPE_CHECKING:
@@ -32,6 +34,9 @@ if TYPE_CHECKING:
 
 _HELD: Final = frozenset({TimeKind.KEY_LIMIT, TimeKind.LIMIT, TimeKind.BEHIND_JOBS})
 """The kinds that name the jobs that ran meanwhile."""
+_FAR_BEHIND: Final = SECOND
+"""The lag of another job's event shows from this size on that the engine has held the queue up. A busy engine
+is always a little behind, which must not hide the limit or the workers that a job really waits for."""
 _WAITS: Final = {
     WaitKind.SNOOZE: TimeKind.SNOOZED,
     WaitKind.SLEEP: TimeKind.SLEEPING,
@@ -41,12 +46,19 @@ _WAITS: Final = {
 
 
 class _Lease(NamedTuple):
-    """A lease of another job begins or ends. `has_key` is None if the span lacks the job's enqueue."""
+    """A lease of another job begins or ends. `has_key` is None if no event in the span tells its key."""
 
     at: Instant
     job_id: JobId
     begins: bool
     has_key: bool | None
+
+
+class _Lag(NamedTuple):
+    """A time in which commands waited for the engine."""
+
+    since: Instant
+    until: Instant
 
 
 _Event: TypeAlias = events.JobEvent | events.QueueEvent | events.KeyEvent | _Lease
@@ -61,7 +73,8 @@ class Span:
 
     Attributes:
         running: the other jobs with an event, and whether each ran when the span began.
-        unknown_keys: the other jobs that ran, and whose enqueue came before the span.
+        unknown_keys: the other jobs that ran, and whose key the span may lack.
+        lags: when the engine was behind. They are in order, and do not overlap.
         predecessor: the job whose event came directly before the job's release.
         older: set it if an older job with its unique key has held the job back.
         gap: set it if events are missing at the start or the end.
@@ -73,6 +86,7 @@ class Span:
         self.events: list[_Event] = []
         self.running: dict[JobId, bool] = {}
         self.unknown_keys: set[JobId] = set()
+        self.lags: list[_Lag] = []
         self.predecessor: JobId | None = None
         self.older: OlderJob | None = None
         self.gap: Gap | None = None
@@ -96,8 +110,18 @@ class Span:
             self.events.append(event)
         elif event.job_id != self.job.job_id or event.sequence < self.job.enqueue_sequence:
             self._add_other(event)
+            self._add_lag(event, at_least=_FAR_BEHIND)
         elif event.CHANGES or isinstance(event, events.Enqueued):
             self._add_own(event)
+            self._add_lag(event, at_least=0)
+
+    def _add_lag(self, event: events.JobEvent, *, at_least: int) -> None:
+        since = event.arrived_at
+        if since is None or event.at - since < at_least:
+            return
+        while self.lags and self.lags[-1].until >= since:
+            since = min(since, self.lags.pop().since)
+        self.lags.append(_Lag(since, event.at))
 
     def _add_own(self, event: events.JobEvent) -> None:
         if self._extra_lease_index is not None and event.state is not JobState.LEASED:
@@ -122,7 +146,7 @@ class Span:
             if self.running[job_id]:
                 self._leased.add(job_id)
                 self.unknown_keys.add(job_id)
-        if isinstance(event, events.Enqueued):
+        if isinstance(event, events.JobTransition) and has_usage_facts(event):
             self._has_key[job_id] = event.concurrency_key == self.job.concurrency_key
         runs = event.state is JobState.LEASED
         if runs != (job_id in self._leased):
@@ -283,9 +307,28 @@ class _Books:
         older = self._span.older if job.state is JobState.SCHEDULED else None
         if older is not None and (older.terminal_at is None or older.terminal_at > self._now):
             return TimeKind.UNIQUE_KEY, job.unique_key, older.terminal_at
-        blocker = _gate(job) if job.state is JobState.AWAITING_PARENT else self._blocker(job)
+        blocker = _gate(job) if job.state is JobState.AWAITING_PARENT else self._pause(job)
         if blocker is not None:
             return *blocker, None
+        lag = self._next_lag()
+        if lag is not None and lag.since <= self._now:
+            return TimeKind.ENGINE_BEHIND, None, lag.until
+        kind, subject, ends = self._competition()
+        return kind, subject, earliest(ends, None if lag is None else lag.since)
+
+    def _next_lag(self) -> _Lag | None:
+        """The present lag of the engine, or else the next one."""
+        lags = self._span.lags
+        index = bisect_right(lags, self._now, key=attrgetter("until"))
+        return lags[index] if index < len(lags) else None
+
+    def _competition(self) -> tuple[TimeKind, str | None, Instant | None]:
+        """As `_activity`, for a job that only other jobs or the lack of a worker can hold back."""
+        key_limit = self._own_limit or self._key_limit
+        if key_limit is not None and len(self._running_with_key) >= key_limit:
+            return TimeKind.KEY_LIMIT, self._key, None
+        if self._limit is not None and len(self._running) >= self._limit:
+            return TimeKind.LIMIT, str(self._limit), None
         for kind, subject, bucket in (
             (TimeKind.KEY_RATE, self._key, self._key_bucket),
             (TimeKind.RATE, None, self._bucket),
@@ -294,18 +337,13 @@ class _Books:
                 return kind, subject, bucket.next_token(self._now)
         return TimeKind.BEHIND_JOBS if self._running else TimeKind.NO_WORKER, None, None
 
-    def _blocker(self, job: JobRecord) -> tuple[TimeKind, str | None] | None:
+    def _pause(self, job: JobRecord) -> tuple[TimeKind, str | None] | None:
         if job.paused:
             return TimeKind.JOB_PAUSED, self._job_paused_by
         if self._is_paused:
             return TimeKind.QUEUE_PAUSED, self._paused_by
         if self._key_pauses:
             return TimeKind.KEY_PAUSED, next(iter(self._key_pauses.values()))
-        key_limit = self._own_limit or self._key_limit
-        if key_limit is not None and len(self._running_with_key) >= key_limit:
-            return TimeKind.KEY_LIMIT, self._key
-        if self._limit is not None and len(self._running) >= self._limit:
-            return TimeKind.LIMIT, str(self._limit)
         return None
 
     # Events
@@ -313,8 +351,10 @@ class _Books:
     def _apply_to_job(self, event: events.JobEvent) -> None:
         if isinstance(event, events.Enqueued):
             self._job, self._parents = JobRecord.created(event), event.parents
-            self._start = self._now = min(event.due_time, event.at)
-            self._book(TimeKind.LATE_ENQUEUE, None, event.at)
+            waits_since = min(due_since(event, event.due_time), event.at)
+            self._start = self._now = min(event.due_time, waits_since)
+            self._book(TimeKind.LATE_ENQUEUE, None, waits_since)
+            self._book(TimeKind.ENGINE_BEHIND, None, event.at)
         elif self._job is not None:
             self._job.apply(event)
         match event:

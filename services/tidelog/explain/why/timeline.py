@@ -27,7 +27,7 @@ class TimeKind(StrEnum):
     ENDED = "ended"
     """It had ended, and was requeued or revived later."""
     LATE_ENQUEUE = "late_enqueue"
-    """From its due time to its enqueue, for example of a schedule while no engine ran."""
+    """From its due time to the arrival of its enqueue, for example of a schedule while no engine ran."""
     DELAYED = "delayed"
     BACKOFF = "backoff"
     """After a failure, an expired lease or a return."""
@@ -51,6 +51,8 @@ class TimeKind(StrEnum):
     """`subject` is who paused it."""
     KEY_PAUSED = "key_paused"
     """`subject` is who paused its concurrency key."""
+    ENGINE_BEHIND = "engine_behind"
+    """Its enqueue, or the claims and reports of its queue, waited in the log for a busy or absent engine."""
     KEY_LIMIT = "key_limit"
     """`subject` is its concurrency key. `jobs` held the limit."""
     LIMIT = "limit"
@@ -83,6 +85,7 @@ _PHRASES: Final = {
     TimeKind.JOB_PAUSED: "the job was paused{by}",
     TimeKind.QUEUE_PAUSED: "the queue was paused{by}",
     TimeKind.KEY_PAUSED: "its concurrency key was paused{by}",
+    TimeKind.ENGINE_BEHIND: "while the engine was behind or away",
     TimeKind.KEY_LIMIT: "behind the limit of its key {subject!r}",
     TimeKind.LIMIT: "behind the queue's limit of {subject}",
     TimeKind.KEY_RATE: "behind the rate limit of its key {subject!r}",
@@ -170,7 +173,7 @@ class Timeline:
     """Where the time of a job went. The parts add up to `end` minus `start`, to the microsecond.
 
     Attributes:
-        start: its enqueue, or its due time if that was earlier.
+        start: its enqueue, or its due time if that was earlier. A late enqueue counts from its arrival.
         started_at: when its first attempt began. None if there was none, or that is unknown.
         end: when it ended, or the time of the answer.
         before: the parts before `started_at`, in the order in which they first occurred.

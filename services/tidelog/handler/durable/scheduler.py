@@ -24,6 +24,7 @@ from operator import attrgetter
 from types import coroutine
 from typing import Final, NoReturn
 
+from tidelog.client.read_scope import read_scope, without_work
 from tidelog.handler.durable.attempt import StrictAttempt
 from tidelog.handler.durable.branches import Branch, Fork, RaceDecision
 from tidelog.handler.durable.calls import CallOperation, wait_with_next_calls
@@ -375,7 +376,7 @@ class BranchScheduler:
         if (seconds_left := (end - host.now()) / SECOND) > pause:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds_left):
-                    await asyncio.sleep(pause)
+                    await without_work(read_scope.get(), asyncio.sleep(pause))
                     return await self._attempt.waves.poll()
         return False
 

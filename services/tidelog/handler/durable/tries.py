@@ -230,7 +230,7 @@ class StepOperation(StrictOperation):
         return self.records.encode(self.name, self._returns, value)
 
     def _try(self) -> Awaitable[object]:
-        return self._run_function() if self.attempt.host.timeout is None else working(self._run_function())
+        return working(self._run_function())
 
     async def _run_function(self) -> object:
         value = self._call() if self.is_async else await self.attempt.host.call_in_thread(self._call)

@@ -297,11 +297,14 @@ class KafkaReader(Reader):
             return []
         while True:
             before = dict(self._positions)
-            remaining = max(0.0, deadline - time.monotonic())
-            seconds = remaining if self._is_at_end() else min(remaining, _POSITION_SECONDS)
+            began, is_at_end = time.monotonic(), self._is_at_end()
+            remaining = max(0.0, deadline - began)
+            seconds = remaining if is_at_end else min(remaining, _POSITION_SECONDS)
             fetched = await self._client.getmany(
                 *(self._partitions[tp] for tp in active), timeout_ms=math.ceil(seconds * 1_000), max_records=1
             )
+            if is_at_end:
+                self._note_wait(began, seconds)
             for first in fetched.values():
                 return self._take(max_records, first)
             await self._update_positions()

@@ -27,7 +27,7 @@ _MANY_SECONDS: Final = 0.02
 fixed interval instead of after each append."""
 PUBLISH: Final = f"SELECT * FROM tidelog_log.publish($1::text[]::integer[], {PUBLISHED_AT_ONCE})"  # noqa: S608
 _READ: Final = (
-    "SELECT * FROM tidelog_log.publish_and_read($1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5)"
+    "SELECT * FROM tidelog_log.publish_and_fetch($1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5)"
 )
 _PUBLISH_AND_READ_FEW: Final = f"""
 WITH found AS ({_READ})
@@ -40,7 +40,7 @@ SELECT asked.*, "offset", appended_at, key, value, headers, block
 FROM unnest($1::text[]::integer[], $2::text[]::bigint[], $3::text[]::integer[]) AS asked (id, first, count),
     tidelog_log.read_stored(ARRAY[asked.id], ARRAY[asked.first], asked.count, {MAX_READ_BYTES})
 """  # noqa: S608
-_READ_NEWEST: Final = "SELECT * FROM tidelog_log.read_newest($1, $2, $3)"
+_READ_NEWEST: Final = "SELECT * FROM tidelog_log.fetch_newest($1, $2, $3)"
 _NEWEST: Final = re.compile(r"([0-9]{1,18}) [0-9]+ ([1-9])")
 """A notification of `publish_newest`: the first offset, the first id and the number of records."""
 
@@ -186,8 +186,8 @@ class PostgresReader(SignalledReader):
             return []
         self._positions[tp] = offset + length
         return [
-            Record(*tp, record_offset, key, value, decode_headers(headers))
-            for record_offset, (key, value, headers) in enumerate(rows, offset)
+            Record(*tp, record_offset, key, value, decode_headers(headers), None, appended_at)
+            for record_offset, (key, value, headers, appended_at) in enumerate(rows, offset)
         ]
 
     def _accept(self, wanted: Mapping[TopicPartition, int], rows: Rows, max_records: int) -> list[Record]:
@@ -204,12 +204,14 @@ class PostgresReader(SignalledReader):
                 raise out_of_range(tp, wanted[tp], start, end)
             ends[tp] = end
         records: list[Record] = []
-        for partition_id, offset, _, key, value, headers, block, _ in rows[len(wanted) :]:
+        for partition_id, offset, _, key, value, headers, block, _, appended_at in rows[len(wanted) :]:
             tp = self._tps[partition_id]
             if block is None:
-                records.append(Record(*tp, offset, key, value, decode_headers(headers)))
+                records.append(Record(*tp, offset, key, value, decode_headers(headers), None, appended_at))
             else:
-                records += _records_of(block, offset, tp, wanted[tp], max_records - len(records))
+                records += _records_of(
+                    unpack(block, offset, appended_at), tp, wanted[tp], max_records - len(records)
+                )
             ends[tp] = max(ends[tp], offset + 1)  # another reader may have published more since then
         # The records are in the order of `wanted`. If a limit was reached, the partition of the last record
         # may have more, and those after it were not read. All others are complete.
@@ -238,13 +240,15 @@ class PostgresReader(SignalledReader):
                 steady.cancel()
 
 
-def _records_of(block: bytes, last: int, tp: TopicPartition, offset: int, count: int) -> list[Record]:
-    """Up to `count` records of a block, from an offset on. `last` is the offset of its last one."""
-    offsets, _, contents = unpack(block, last)
+def _records_of(block: Unpacked, tp: TopicPartition, offset: int, count: int) -> list[Record]:
+    """Up to `count` records of a block, from an offset on."""
+    offsets, times, contents = block
     begin = bisect_left(offsets, offset)
     part = slice(begin, begin + count)
     topic, partition = tp
     return [
-        Record(topic, partition, at, key, value, headers)
-        for at, (key, value, headers) in zip(offsets[part], contents[part], strict=True)
+        Record(topic, partition, at, key, value, headers, None, appended_at)
+        for at, appended_at, (key, value, headers) in zip(
+            offsets[part], times[part], contents[part], strict=True
+        )
     ]

@@ -118,6 +118,7 @@ class RecordDecider:
                 await self._begin_next_batch(now)
             await self._decide(record, element, now)
         positions.commands, positions.decided = record.offset + 1, 0
+        positions.behind_since = self._intake.behind_since(now)
         positions.last_command = self._term.command_marks.next(record.written_at, record.value)
         if positions.overtaken and positions.overtaken <= (positions.commands, 0):
             positions.overtaken = None

@@ -13,9 +13,10 @@ from tidelog.core.messages import LinkParent, UnreadableMessage, decode_message
 from tidelog.core.order import AFTER_MESSAGES, FREE, RecordTurns, Turn, turn_of
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.command_headers import CAN_WAIT, DECLARED, UNAWAITED, add_new_fields, split_command
-from tidelog.log.link_headers import AFTER_COMMANDS_BYTES
+from tidelog.log.link_headers import AFTER_COMMANDS_BYTES, ARRIVAL_BYTES, arrival_header, first_arrival
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
+from tidelog.roles.engine.arrivals import Arrivals
 from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch, Headers
 from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command, values_in
@@ -91,19 +92,40 @@ class Intake:
         partitions: the number of partitions.
         claims_from: claims with a lower offset get no jobs, because their workers may be dead. Such claims
             with `wait_seconds` get no reply either. Live workers resend them after the takeover.
+        earliest_arrival: no undecided command has arrived in the log before this time.
 
     Attributes:
         unfinished: the last decision of a command that was too large for one, and its sender. Until it is
             None, only `continue_command` may be called.
     """
 
-    def __init__(self, topics: Topics, state: PartitionState, partitions: int, claims_from: int) -> None:
+    def __init__(
+        self, topics: Topics, state: PartitionState, partitions: int, claims_from: int, earliest_arrival: int
+    ) -> None:
         self.unfinished: tuple[Decision, ClientId | None] | None = None
         self._commands_topic = topics.commands
         self._claims_from = claims_from
         self._state = state
         self._partitions = partitions
         self._key_reminder = Reminder()
+        self._command_arrivals = Arrivals(earliest_arrival)
+        self._link_arrivals = Arrivals(0)  # only engines write links, and their clocks are checked
+
+    def note_drained(self, at: int) -> None:
+        """At this time, the inputs had none of the records that are undecided now."""
+        self._command_arrivals.note_drained(at)
+        self._link_arrivals.note_drained(at)
+
+    def behind_since(self, now: Instant) -> Instant | None:
+        """As in `InputPositions`."""
+        return self._command_arrivals.behind_since(now)
+
+    def _late_arrival(self, record: Record, now: Instant) -> Instant | None:
+        """When a record has arrived, if the engine is behind. A forwarded command has arrived twice."""
+        if record.topic == self._commands_topic:
+            return self._command_arrivals.late_arrival(record, now)
+        first = first_arrival(record.headers)
+        return first if first is not None and first < now else self._link_arrivals.late_arrival(record, now)
 
     def commands_in(self, record: Record) -> Iterator[Element]:
         """Parse and complete the commands of a record one by one, each with what it waits for."""
@@ -150,7 +172,7 @@ class Intake:
             batch.reject(record, str(error))
             return
         until = await commands_end(record) if type(message) is LinkParent else None
-        batch.add(receive(self._state, message, now, until=until))
+        batch.add(receive(self._state, message, now, until=until, arrived_at=self._late_arrival(record, now)))
 
     def decide_command(self, batch: CommitBatch, record: Record, element: Element, now: Instant) -> None:
         """Decide a command, forward it to its partition, or reject a value that is not a command.
@@ -173,7 +195,7 @@ class Intake:
                 command = target
             elif target is not None and target != self._state.partition:
                 forwarded = value if command is parsed else encode_command(command)
-                self._forward(batch, _single(record, forwarded, index), command, target)
+                self._forward(batch, _single(record, forwarded, index), command, target, now)
                 return
         if command.reply_to is None and isinstance(command, Invalid):
             batch.reject(self._for_rejects(record, value, index, command), command.message)
@@ -202,7 +224,7 @@ class Intake:
 
         topic = _IN_LINKS if is_forwarded else _IN_COMMANDS
         position = (topic, record.offset) if index is None else (topic, record.offset, index)
-        decision = decide(self._state, command, now, position)
+        decision = decide(self._state, command, now, position, self._late_arrival(record, now))
 
         if may_park_without_commit and not decision.outputs:
             batch.deferred += 1
@@ -244,7 +266,9 @@ class Intake:
                 command.target_queue,
             )
 
-    def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
+    def _forward(
+        self, batch: CommitBatch, record: Record, command: Command, target: int, now: Instant
+    ) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
         headers: Headers = ()
         # Without its `follows`, a step could be stored behind a hole.
@@ -263,4 +287,7 @@ class Intake:
             batch.reject(self._for_rejects(record, record.value, None, command), reason)
         else:
             is_ordered = turn_of(command, self._state) is AFTER_MESSAGES and room >= AFTER_COMMANDS_BYTES
+            arrived_at = self._late_arrival(record, now)
+            if arrived_at is not None and room >= AFTER_COMMANDS_BYTES + ARRIVAL_BYTES:
+                headers += (arrival_header(arrived_at),)
             batch.forward(record, target, headers, is_ordered=is_ordered)

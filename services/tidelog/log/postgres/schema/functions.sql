@@ -2,7 +2,7 @@
 --
 --   1. Append    `append_and_notify` checks the writer's fence and inserts records. Each gets an id from the
 --                sequence of its partition, but no offset yet. After the commit, it notifies the readers.
---   2. Publish   A reader calls `publish_and_read`. `publish` gives offsets to the committed records, and stores
+--   2. Publish   A reader calls `publish_and_fetch`. `publish` gives offsets to the committed records, and stores
 --                them as spans of ids. `read_stored` follows the spans to the rows and blocks.
 --   3. Groups    Members call `renew_member` to stay in their consumer group, and `commit_offsets` to save their
 --                position.
@@ -240,7 +240,7 @@ BEGIN
             WHEN first_ids[i] + notified_lengths[i] - 1
             THEN tidelog_log.publish_newest(p, first_ids[i], notified_lengths[i]) ELSE ''
         END;
-        -- `read_newest` finds no blocks. Its caller would notice that, and search.
+        -- `fetch_newest` finds no blocks. Its caller would notice that, and search.
         ignored := pg_notify('tidelog_log_' || p::text, CASE
             WHEN lengths[pg_catalog.array_position(partition_ids, p)] IS NULL THEN news ELSE ''
         END);
@@ -424,11 +424,11 @@ BEGIN
 END $$;
 
 -- Publish and read in one round trip: first a row with the bounds of each partition, then the rows and blocks.
-CREATE OR REPLACE FUNCTION publish_and_read(
+CREATE OR REPLACE FUNCTION publish_and_fetch(
     partition_ids integer[], offsets bigint[], max_rows integer, max_records integer, max_bytes bigint
 ) RETURNS TABLE (
     partition_id integer, "offset" bigint, end_offset bigint, key bytea, value bytea, headers bytea, block bytea,
-    is_limit boolean
+    is_limit boolean, appended_at bigint
 ) LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
@@ -442,14 +442,27 @@ BEGIN
         RETURN NEXT;
     END LOOP;
     IF is_behind THEN
-        RETURN QUERY SELECT r.partition_id, r."offset", NULL::bigint, r.key, r.value, r.headers, r.block, r.is_limit
+        RETURN QUERY SELECT r.partition_id, r."offset", NULL::bigint, r.key, r.value, r.headers, r.block, r.is_limit,
+                            r.appended_at
         FROM read_stored(partition_ids, offsets, max_records, max_bytes) r;
     END IF;
 END $$;
 
+-- The same without the times. Only 0.12.0 calls it.
+CREATE OR REPLACE FUNCTION publish_and_read(
+    partition_ids integer[], offsets bigint[], max_rows integer, max_records integer, max_bytes bigint
+) RETURNS TABLE (
+    partition_id integer, "offset" bigint, end_offset bigint, key bytea, value bytea, headers bytea, block bytea,
+    is_limit boolean
+) LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
+BEGIN
+    RETURN QUERY SELECT r.partition_id, r."offset", r.end_offset, r.key, r.value, r.headers, r.block, r.is_limit
+    FROM publish_and_fetch($1, $2, $3, $4, $5) r;
+END $$;
+
 -- Give offsets to committed records with consecutive ids, if they are the next ones of their partition. Returns the
 -- payload of the notification: the first offset, the first id and the number of records. With it, readers call
--- `read_newest`. It is empty if they must search, because others may come first, or the records may be too large.
+-- `fetch_newest`. It is empty if they must search, because others may come first, or the records may be too large.
 CREATE OR REPLACE FUNCTION publish_newest(partition_id integer, first_id bigint, length integer) RETURNS text
 LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -467,16 +480,23 @@ BEGIN
 END $$;
 
 -- The records that a notification names. Every role of the database may send one, so the ids come from the span.
-CREATE OR REPLACE FUNCTION read_newest(partition_id integer, first_offset bigint, length integer)
-RETURNS TABLE (key bytea, value bytea, headers bytea) LANGUAGE plpgsql STABLE
+CREATE OR REPLACE FUNCTION fetch_newest(partition_id integer, first_offset bigint, length integer)
+RETURNS TABLE (key bytea, value bytea, headers bytea, appended_at bigint) LANGUAGE plpgsql STABLE
 SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     from_id bigint;
 BEGIN
     SELECT s.first_id INTO from_id FROM tidelog_log.spans s
     WHERE s.partition_id = $1 AND s.start_offset = first_offset AND s.end_offset = first_offset + length;
-    RETURN QUERY SELECT r.key, r.value, r.headers FROM tidelog_log.records r
+    RETURN QUERY SELECT r.key, r.value, r.headers, r.appended_at FROM tidelog_log.records r
     WHERE r.partition_id = $1 AND r.id >= from_id AND r.id < from_id + length ORDER BY r.id;
+END $$;
+
+-- The same without the times. Only 0.12.0 calls it.
+CREATE OR REPLACE FUNCTION read_newest(partition_id integer, first_offset bigint, length integer)
+RETURNS TABLE (key bytea, value bytea, headers bytea) LANGUAGE plpgsql STABLE SET jit = off AS $$
+BEGIN
+    RETURN QUERY SELECT r.key, r.value, r.headers FROM tidelog_log.fetch_newest($1, $2, $3) r;
 END $$;
 
 -- The offset after the last row or block that was appended before `at` (milliseconds since 1970).

@@ -521,10 +521,7 @@ class Attempts:
 
     def _report(self, lease: HeldLease, outcome: Outcome, *, withhold: bool = False) -> None:
         lease.phase = Phase.REPORTED
-        if lease.waited:
-            outcome.waited = from_seconds(lease.waited)
-        if lease.read_cursor is not None:
-            outcomes.add_cursor(outcome, lease.read_cursor())
+        _complete(outcome, lease)
         if withhold:
             self.withheld.append(self._reports.command([outcome]))
         else:
@@ -535,8 +532,7 @@ class Attempts:
         if lease is not None:
             log_failure(lease.grant, error, self._engine_time(lease, now), due=due)
             failure = outcomes.failed(lease.grant, FailureText(error, error), due=due)
-            if lease.read_cursor is not None:
-                outcomes.add_cursor(failure, lease.read_cursor())
+            _complete(failure, lease)
             self._reports.add(failure, give_up_at=self._report_deadline(lease), alone=True)
 
     def _engine_time(self, lease: HeldLease, now: float) -> Instant:
@@ -570,6 +566,17 @@ class Attempts:
             self._held.pop(lease.key, None)
             if self._newest.get(lease.key.job_id) == lease.key:
                 del self._newest[lease.key.job_id]
+
+
+def _complete(outcome: Outcome, lease: HeldLease) -> None:
+    """Add the times and the cursor of the attempt. The handler may hang, or never have begun."""
+    if lease.waited:
+        outcome.waited = from_seconds(lease.waited)
+    if outcome.worked is None:
+        meter = None if lease.began is None else lease.began.meter
+        outcome.worked = from_seconds(0 if meter is None else meter.seconds())
+    if lease.read_cursor is not None:
+        outcomes.add_cursor(outcome, lease.read_cursor())
 
 
 def _is_plain_release(outcome: Outcome) -> bool:

@@ -21,6 +21,7 @@ from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, for_store
 from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.read_scope import read_scope, without_work
 from tidelog.client.sending.declaring import Declarer
 from tidelog.client.sending.encoding import stored_jobs
 from tidelog.log.port import LogUnavailable
@@ -319,7 +320,10 @@ class AttemptCodec:
             job = job.with_reference(await self._patiently(store))
         return follow_up_entry(job, entry)
 
-    async def _patiently(self, write: Callable[[], Awaitable[T]]) -> T:
+    def _patiently(self, write: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        return without_work(read_scope.get(), self._keep_writing(write))
+
+    async def _keep_writing(self, write: Callable[[], Awaitable[T]]) -> T:
         backoff, grant = Backoff(), self._grant
         seconds = None if self.large is None else self.large.settings.large_values_return_after
         try:

@@ -18,6 +18,7 @@ from itertools import chain
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from tidelog.client.work_meter import WorkMeter
 from tidelog.handler.chunks import Chunking
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
@@ -118,6 +119,7 @@ class Chunks:
         if chunking.calls:
             self.set_timeout(run, None)
         self.executor.count_chunks(run.grant, 1)
+        run.meter.count(waits=1)  # until its calls have ended, it works only by its shares of them
         chunk = self._join(member, chunking)
         while not member.has_outcome:
             try:
@@ -130,6 +132,7 @@ class Chunks:
                         self._shrink(run, chunk.kind[1] // 2)
                 elif not member.has_outcome:
                     self._leave(chunk, member, error)
+        run.meter.count(waits=-1)
         self.executor.count_chunks(run.grant, -1)
         if context._variables is member.variables:  # noqa: SLF001
             context._variables = None  # noqa: SLF001  breaks a reference cycle
@@ -289,9 +292,11 @@ class Chunks:
             )
 
     def _start_call(self, chunk: _Chunk, members: list[ChunkMember]) -> None:
-        call, definition, runs = ChunkCall(members, self.decode), chunk.kind[0], [m.run for m in members]
+        call = ChunkCall(members, self.decode, WorkMeter(self.executor.monotonic))
+        definition, runs = chunk.kind[0], [member.run for member in members]
         for member in members:
             member.call = call
+            member.run.meter.share(call.meter, len(members))
         if chunk.chunking.calls and definition.timeout:
             for run in runs:
                 self.set_timeout(run, definition.timeout)

@@ -2,11 +2,13 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from tidelog.client.work_meter import WorkMeter
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
@@ -78,6 +80,10 @@ class HandlerExecutor:
         """The current time."""
         return wall_clock()
 
+    def monotonic(self) -> float:
+        """The seconds on the clock that measures work."""
+        return time.monotonic()
+
     def on_path(self, grant: Grant) -> OnPath | None:  # noqa: ARG002  the harness needs it
         """Compares the path of a durable handler with that of earlier attempts. Only a harness does."""
         return None
@@ -122,6 +128,7 @@ class HandlerRun:
     log: AttemptLog
     codec: AttemptCodec | None
     is_encrypted: bool
+    meter: WorkMeter
     lock: threading.Lock = field(default_factory=threading.Lock)
     has_begun: bool = False
     began: Instant | None = None

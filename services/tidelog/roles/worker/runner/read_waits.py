@@ -1,4 +1,4 @@
-"""While a handler waits for the tables or for an engine, its worker stops the timeout, and shows a read."""
+"""While a handler waits for the tables or for an engine, its worker stops its clocks, and shows a read."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from tidelog.client.read_scope import ReadScope
 
 if TYPE_CHECKING:
+    from tidelog.client.work_meter import WorkMeter
     from tidelog.roles.worker.runner.execution import HandlerRun
 
 
@@ -13,6 +14,7 @@ class AttemptReads(ReadScope):
     """The reads of one attempt.
 
     Args:
+        meter: measures the attempt's work.
         find_run: returns the attempt, or None once it has ended.
         pause: stops the attempt's timeout (True), or lets it continue.
         count_reader: counts the attempt among those that wait for the tables (True), or no longer.
@@ -23,11 +25,13 @@ class AttemptReads(ReadScope):
     def __init__(
         self,
         since: float,
+        meter: WorkMeter,
         find_run: Callable[[], HandlerRun | None],
         pause: Callable[[HandlerRun, bool], None],
         count_reader: Callable[[HandlerRun, bool], None],
     ) -> None:
         self.since = since
+        self._meter = meter
         self._find_run = find_run
         self._pause = pause
         self._count_reader = count_reader
@@ -48,15 +52,19 @@ class AttemptReads(ReadScope):
         if (run := self._find_run()) is not None:
             run.context._show_wait(problem and f"Waits for the tables. {problem}")  # noqa: SLF001
 
+    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+        self._meter.count(waits=waits, steps=steps)
+
 
 class ChunkReads(ReadScope):
     """The reads of a chunk's handler, which serve all of its attempts."""
 
     may_ask_engines = True
 
-    def __init__(self, members: Sequence[ReadScope]) -> None:
+    def __init__(self, members: Sequence[ReadScope], meter: WorkMeter) -> None:
         super().__init__(max(member.since for member in members))
         self._members = members
+        self._meter = meter
 
     def should_stop(self) -> bool:
         return all(member.should_stop() for member in self._members)
@@ -72,3 +80,6 @@ class ChunkReads(ReadScope):
     def on_problem(self, problem: str | None) -> None:
         for member in self._members:
             member.on_problem(problem)
+
+    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+        self._meter.count(waits=waits, steps=steps)

@@ -18,6 +18,7 @@ from typing import Any, Final
 from tidelog.client.client import Client
 from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import partition_of_job
+from tidelog.client.read_scope import read_scope, without_work
 from tidelog.handler.emitting import Emitter
 from tidelog.roles.worker.driver_port import SHUTDOWN_CANCEL_SECONDS, StopReason
 from tidelog.roles.worker.outcomes import job_fields, logger
@@ -144,7 +145,8 @@ class AttemptValues:
             is_hopeless = writer.is_refused or began > writer.waits_since + _OUTAGE_SECONDS
             if writer.is_closed or (is_hopeless and writer.rounds > rounds):
                 return
-            await writer.hurry(self, min(end - time.monotonic(), _PAUSE_SECONDS))
+            seconds = min(end - time.monotonic(), _PAUSE_SECONDS)
+            await without_work(read_scope.get(), writer.hurry(self, seconds))
 
     def _limit(self, began: float) -> float:
         """When a wait must end, so that a worker that stops does not give finished work back."""
