@@ -179,3 +179,4 @@ nav:
       - adr/0028-the-log-knows-workers-and-job-types.md
       - adr/0029-a-run-covers-the-changes-of-a-debounce.md
       - adr/0030-a-strict-rate-counts-its-starts.md
+      - adr/0032-a-job-passes-on-whose-it-is.md

@@ -18,6 +18,10 @@ _FIGURES: Final = {
 }
 
 
+async def _no_engine(*_: object) -> None:
+    """No job here is a member of a batch, so no key is looked up."""
+
+
 async def encryption(jobs: int) -> dict[Figure, float]:
     """Encrypt payloads as `enqueue_many` does, and decrypt each as a worker does."""
     codec = ValueCodec(MemoryDataKeys(), Encryption(Keys({"bench": os.urandom(32)})))
@@ -25,7 +29,7 @@ async def encryption(jobs: int) -> dict[Figure, float]:
     for data_key, figure in _FIGURES.items():
         job = NewJob("noop", {"text": "x" * 1_013}, data_key=data_key)
         began = time.process_time()
-        encrypted = await encoded_jobs(codec, [job] * jobs, 10.0)
+        encrypted = await encoded_jobs(codec, [job] * jobs, None, _no_engine, 10.0)
         seconds = time.process_time() - began
         envelopes = [each.command().payload for each in encrypted]
         began = time.process_time()

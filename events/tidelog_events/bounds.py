@@ -44,6 +44,8 @@ MAX_TAGS = 32
 MAX_JOB_TAGS = 128
 """The tags of one job. Further tags of outcomes are dropped, so that the job fits into a record."""
 MAX_TAG_CHARS = 200
+MAX_DESCRIBED_JOBS = 400
+"""The jobs whose data keys one reply names."""
 MAX_CLAIMED_JOBS = 500
 """A larger `max_jobs` counts as this."""
 SUSPECT_SECONDS = 1_800

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
-from tidelog_events.bounds import MAX_TAGS
+from tidelog_events.bounds import MAX_DATA_KEY_CHARS, MAX_TAGS
 from tidelog_events.commands import Enqueue, PutSchedule
 from tidelog_events.declarations import JobTypeDeclaration
 from tidelog_events.declared_options import declared_options
@@ -27,6 +27,7 @@ from tidelog_events.options import (
     options_with,
 )
 from tidelog_events.specs import DebounceSpec
+from tidelog_events.started_for import counted_tags
 from tidelog_events.template_values import UnfitArgument
 from tidelog_events.wire import Tags, merged_tags, read_tag
 
@@ -173,7 +174,7 @@ def _with_options(command: TypedT, declaration: JobTypeDeclaration, options: dic
 def _all_tags(own: Tags, declared: list[Json]) -> Tags:
     added = list(map(read_tag, declared))
     tags = Tags(dict.fromkeys(merged_tags(own, added) if own else added))
-    if len(tags) > MAX_TAGS:
+    if counted_tags(tags) > MAX_TAGS:
         raise InvalidValue(
             f"has {len(tags)} tags with the declared ones; at most {MAX_TAGS} are allowed", ".tags"
         )
@@ -211,6 +212,14 @@ def _wrapper_of(payload: bytes) -> dict[str, Json] | None:
 def is_opaque(payload: bytes) -> bool:
     """Whether a payload is encrypted, or the reference to a large value."""
     return _wrapper_of(payload) is not None
+
+
+def data_key_of(payload: bytes) -> tuple[str, str] | None:
+    """The id and the name of the data key that a payload is encrypted with, if any."""
+    match _wrapper_of(payload):
+        case {"key": str(key), "data_key": str(name)} if max(len(key), len(name)) <= MAX_DATA_KEY_CHARS:
+            return key, name
+    return None
 
 
 def is_exposed(payload: bytes, declaration: JobTypeDeclaration) -> bool:

@@ -35,6 +35,7 @@ from tidelog_events.instants import (
     parse_instant,
 )
 from tidelog_events.jsontext import HugeInt, Json, JsonBytes, NotStorable, dumps, loads
+from tidelog_events.started_for import counted_tags
 from tidelog_events.wire import NO_TAGS, Tag, Tags
 
 Schema: TypeAlias = dict[str, Any]
@@ -242,7 +243,7 @@ def _read_tag(value: Any) -> Tag:
 
 def _read_distinct_tags(tags: tuple[Tag, ...]) -> Tags:
     distinct = Tags(tags)
-    if len(distinct) > bounds.MAX_TAGS:
+    if len(distinct) > bounds.MAX_TAGS and counted_tags(distinct) > bounds.MAX_TAGS:
         raise InvalidValue(f"has {len(distinct)} different tags; at most {bounds.MAX_TAGS} are allowed")
     return distinct or NO_TAGS
 

@@ -19,8 +19,9 @@ from tidelog.client.building.job_options import JobOptions
 from tidelog.client.building.job_request import JobRequest, request_of
 from tidelog.client.building.newjob import NewJob, declared_job, new_job, with_same_id, with_store
 from tidelog.client.invalid import InvalidCommand
+from tidelog.client.outbox_keys import blocks_for_key, job_for_outbox
 from tidelog.client.sending.declaring import as_declared_by, may_need_keys
-from tidelog.client.sending.encoding import encrypted_for_outbox, stored_for_outbox
+from tidelog.client.sending.encoding import stored_for_outbox
 from tidelog.encryption import Encryption
 from tidelog.handler.context import catalog_of_running_job
 from tidelog.log.command_headers import DECLARED, Header, split_command
@@ -267,10 +268,9 @@ def _write(
     connection: Any, new: NewJob, call: _SqlCall, encryption: Encryption | None = None
 ) -> str | Awaitable[str]:
     """Encrypt a job, store its large payload, and write it. Returns what SQL returns, perhaps later."""
-    if not new.is_encrypted and (encryption is not None or new.needs_encryption):
-        if _is_async(connection) and encryption is not None and new.data_key is not None:
-            return _enqueue_after(partial(encrypted_for_outbox, encryption, new), connection, call)
-        new = encrypted_for_outbox(encryption, new)
+    if blocks_for_key(encryption, new) and _is_async(connection):
+        return _enqueue_after(partial(job_for_outbox, encryption, new), connection, call)
+    new = job_for_outbox(encryption, new)
     if recorders:
         return _record(connection, new)
     if new.needs_store and (settings := new.store_settings()) is not None:

@@ -38,7 +38,7 @@ OF_OPERATORS = sorted(
     COMMANDS_BY_TYPE.keys()
     - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job", "expire_worker"}
     - {"declare_schedules", "declare_handlers", "withdraw_claims", "declare_limits"}
-    - {"announce", "publish_roster", "describe_job_type"}
+    - {"announce", "publish_roster", "describe_job_type", "describe_data_keys"}
     - {"reset_limits", "retire_application"}  # only clients send them, and the audit has what they change
 )
 JOB_FIELDS = {

@@ -366,6 +366,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         "declare_handlers",
         "publish_roster",
         "describe_job_type",
+        "describe_data_keys",
         "announce",
         "withdraw_claims",
     }

@@ -31,7 +31,7 @@ from tidelog.client.errors import (
     WaitTimeout,
 )
 from tidelog.log.port import LogUnavailable
-from tidelog_events.commands import WatchJob
+from tidelog_events.commands import DescribeDataKeys, WatchJob
 from tidelog_events.identity import partition_of
 from tidelog_events.roster_commands import (
     Announce,
@@ -765,6 +765,7 @@ async def roll_out(actor):
         await announce(*worker, leaves=True)
     await insist(client.execute, PublishRoster())
     await insist(client.execute, check_command(DescribeJobType, queue=queue, wire_name="rolled-out"))
+    await insist(client.execute, check_command(DescribeDataKeys, queue=queue, signal="go"))
     await insist(client.execute, DeclareHandlers(policies_id="foreign", job_types=("rolled-out",)))
     await insist(client.execute, check_command(RetireApplication, queue=queue, application="app news"))
 

@@ -277,12 +277,17 @@ async def signal(
     actor: ActorOption,
     queue: Annotated[str, typer.Option(help="Queue of the jobs that wait.")] = DEFAULT_QUEUE,
     payload: PayloadOption = "null",
+    app: AppOption = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Send a signal to the jobs that wait for it, and print how many it has reached."""
+    """Send a signal to the jobs that wait for it, and print how many it has reached.
+
+    A payload for a job with a data key needs `--app`.
+    """
     value = parse_json("--payload", payload)
-    async with open_client(read_settings()) as client:
+    settings, encryption = settings_and_encryption(app)
+    async with open_client(settings, reads=encryption is not None, encryption=encryption) as client:
         count = await client.signal(key, value, queue=parse_queue(queue), actor=actor, timeout=timeout)
     if as_json:
         print_json({"result": "Ok", "count": count})

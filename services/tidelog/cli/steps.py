@@ -6,7 +6,7 @@ import typer
 
 from tidelog.cli.common import open_tables, read_settings
 from tidelog.cli.console import format_time, print_json, print_message, print_result, print_table, truncate
-from tidelog.cli.encryption import AppOption
+from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.job import job_not_found
 from tidelog.cli.loading import load_app
@@ -83,14 +83,19 @@ async def signal_job(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the signal in `ctx.wait_for`.")],
     actor: ActorOption,
     payload: PayloadOption = "null",
+    app: AppOption = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Send a signal to the handler of one job. It is stored until the handler waits for it."""
+    """Send a signal to the handler of one job. It is stored until the handler waits for it.
+
+    A payload for a job with a data key needs `--app`.
+    """
     from tidelog.client.errors import UNUSED_SIGNAL
 
     value = parse_json("--payload", payload)
-    async with open_client(read_settings()) as client:
+    settings, encryption = settings_and_encryption(app)
+    async with open_client(settings, reads=encryption is not None, encryption=encryption) as client:
         result = await client.signal_job(job_id, name, value, actor=actor, timeout=timeout)
     if result in UNUSED_SIGNAL:
         raise CommandFailed(result.value, UNUSED_SIGNAL[result])

@@ -25,6 +25,7 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import EnqueueReply, Result
 from tidelog_events.specs import JobSpec
+from tidelog_events.started_for import STARTED_FOR, started_for_in, with_started_for
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
 from tidelog_events.wire import Tag, Tags
@@ -67,7 +68,7 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
         tags = (*tags, (_TAG, key[:MAX_TAG_CHARS]))
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
-    options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}
+    options |= {"payload": JsonBytes(job.payload), "tags": _within_limit(tags, job.concurrency_key)}
     if not job.has_own_retry:
         options["retry"] = None
     if job.deadline is not None and job.deadline <= now():
@@ -81,6 +82,12 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
         complete=True,
         **options,
     )
+
+
+def _within_limit(tags: Sequence[Tag], concurrency_key: str | None) -> Tags:
+    """The first tags, and in any case the one that says for which key the job was started."""
+    counted = Tags(tag for tag in tags if tag[0] != STARTED_FOR)[:MAX_TAGS]
+    return with_started_for(Tags(counted), concurrency_key, started_for_in(tags))
 
 
 def tick_of(job_id: str, tags: Iterable[Tag]) -> Instant | None:

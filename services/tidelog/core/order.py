@@ -18,6 +18,7 @@ from tidelog.core.state.partition import PartitionState
 from tidelog_events.commands import (
     HEALTH_PING,
     Command,
+    DescribeDataKeys,
     Enqueue,
     Heartbeat,
     JobCommand,
@@ -102,7 +103,7 @@ def _needs_messages(command: Command | Invalid, state: PartitionState) -> bool:
         return not command.leases and command.reply_to is not None and command.command_id != HEALTH_PING
     if type(command) is PollSteps or type(command) is WatchJob:
         return False
-    return isinstance(command, (JobCommand, SendSignal, TriggerSchedule))
+    return isinstance(command, (JobCommand, SendSignal, DescribeDataKeys, TriggerSchedule))
 
 
 def _entries_of(report: Report) -> list[Iterable[JsonBytes]]:

@@ -26,7 +26,8 @@ from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.invalid import CommandRefused
 from tidelog.client.methods.base import send_encoded
-from tidelog.client.sending.encoding import encrypted_for_outbox, stored_command
+from tidelog.client.outbox_keys import job_for_outbox
+from tidelog.client.sending.encoding import stored_command
 from tidelog.client.sync import SyncClient, without_await
 from tidelog.django.configuration import table_aliases
 from tidelog.django.task_table import TaskRow, TaskTable
@@ -60,8 +61,7 @@ def enqueue(app: App, alias: str, job: NewJob) -> None:
         ImproperlyConfigured: the database has no table for tasks.
         KeyStoreUnavailable: the task's data key cannot be read or created.
     """
-    if app.encryption is not None:
-        job = encrypted_for_outbox(app.encryption, job)
+    job = job_for_outbox(app.encryption, job)
     command = job.command()
     if alias not in table_aliases():  # the project has no database, so it has nothing to commit
         _send_at_once(app, command, DEFAULT_TIMEOUT)

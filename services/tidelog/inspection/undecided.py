@@ -20,6 +20,7 @@ _IDLE_TYPES: Final = frozenset(
     cls.TYPE
     for cls in (
         *(commands.Claim, commands.WithdrawClaims, commands.Heartbeat, commands.WatchJob),
+        commands.DescribeDataKeys,
         *(roster_commands.Announce, roster_commands.PublishRoster, roster_commands.DescribeJobType),
         *(roster_commands.DeclareHandlers, roster_commands.DeclareLimits, roster_commands.DeclareSchedules),
     )

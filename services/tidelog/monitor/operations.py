@@ -185,7 +185,10 @@ async def execute(
 
 async def submit(connections: Connections, command: Command) -> Reply:
     """Send a command that the user may send. Returns and raises as `execute`."""
-    reply = await (await connections.client()).execute(command)
+    if isinstance(command, commands.SendSignal | commands.SignalJob):
+        reply = await connections.signal(command)
+    else:
+        reply = await (await connections.client()).execute(command)
     match reply:
         case InvalidReply():
             raise InvalidCommand(reply.field, reply.message)
@@ -196,7 +199,7 @@ async def submit(connections: Connections, command: Command) -> Reply:
         case Reply() if reply.result in WITHOUT_EFFECT and isinstance(command, JobCommand):
             raise without_effect(command.job_id, reply)
         case StepReply(result=Result.DUPLICATE | Result.NOT_WAITING):
-            raise Problem(409, UNUSED_SIGNAL[reply.result], result=reply.result)
+            raise Problem(409, reply.message or UNUSED_SIGNAL[reply.result], result=reply.result)
         case (
             EnqueueReply(message=str(message))
             | SignalReply(message=str(message))

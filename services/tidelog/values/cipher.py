@@ -94,6 +94,7 @@ class Cipher:
 
     def __init__(self, encryption: Encryption, store: DataKeys) -> None:
         self.current = encryption.keys.current
+        self.encryption = encryption
         self._keys = encryption.keys
         self._cache_seconds = encryption.cache_seconds
         self._store = store

@@ -85,7 +85,12 @@ class Envelope(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_
             return Envelope.parse(text)
         if found.key is None or not _are_names(found.key, found.data_key):
             return None
-        return Envelope(version=1, key=found.key, data_key=found.data_key, data=b"")
+        return Envelope.naming(found.key, found.data_key)
+
+    @staticmethod
+    def naming(key: str, data_key: str | None) -> Envelope:
+        """An envelope without data, with which to look up a key."""
+        return Envelope(version=1, key=key, data_key=data_key, data=b"")
 
     @property
     def key_name(self) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
+from tidelog.values.batch_keys import BatchKeys
 from tidelog.values.envelope import KEY_BYTES, KEY_ID, Envelope, Key, Place, Undecryptable
 from tidelog.values.key_stores import KeyStore
 from tidelog_events.spellings import in_seconds
@@ -109,6 +110,7 @@ class Encryption:
         self.cache_seconds = in_seconds(cache)
         if not self.cache_seconds >= 0:
             raise ValueError(f"cache is {cache}; it must be 0 seconds or more")
+        self.batch_keys = BatchKeys()
         self.client: Callable[[float], Any] | None = None
         """Set by `App`: returns, within a timeout, the client through which the outbox gets data keys."""
 

@@ -1,10 +1,11 @@
 """The methods of `Client` for schedules."""
 
 from datetime import timedelta
+from typing import Literal
 
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.schedule import Schedule, bare_command, check_time_zone, declared_schedule
-from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
+from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encoding import encrypted_schedule, stored_command
 from tidelog_events.commands import Command, PauseSchedule, RemoveSchedule, ResumeSchedule, TriggerSchedule
@@ -19,6 +20,7 @@ class ScheduleMethods(ClientBase):
         self,
         schedule: Schedule,
         *,
+        data_key: Literal[False] | None = None,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -27,15 +29,21 @@ class ScheduleMethods(ClientBase):
 
         Nothing changes if the schedule exists with the same definition. Ticks that the old definition missed
         are handled by its `catch_up` first. Takes the options of `cancel`.
+
+        In a handler, the schedule and its jobs get the data key of the running job, unless `data_key` is
+        False.
         """
         timeout = in_seconds(timeout)
+        if data_key not in (None, False):
+            raise InvalidCommand("data_key", "a schedule can only inherit a data key; pass False or None")
         check_time_zone(schedule)
         declared = schedule if self._catalog is None else declared_schedule(schedule, self._catalog)
         command = declared.command(actor=actor, command_id=command_id)
         if declared is schedule and (bare := bare_command(schedule, command)) is not None:
             found = await self._dispatcher.declarer.completed(bare, timeout)
             command = bare if found is None else found.command
-        command = encrypted_schedule(self.codec, command, has_secrets=declared.has_secrets)
+        command, key = await self._dispatcher.inheriting(command, timeout, data_key)
+        command = encrypted_schedule(self.codec, command, has_secrets=declared.has_secrets, key=key)
         command = await stored_command(self.codec, command)
         await self._dispatcher.expect(command, f"put of schedule {schedule.schedule_id}", timeout, Result.OK)
 

@@ -25,6 +25,7 @@ from tidelog_events.instants import Instant, later
 from tidelog_events.replies import EnqueueReply, InvalidReply, Result
 from tidelog_events.retry import stored_retry
 from tidelog_events.specs import SignalSpec, copy_job_spec
+from tidelog_events.started_for import started_for_in, tag_to_pass_on, with_started_for
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
 from tidelog_events.transitions import Enqueued
 from tidelog_events.wire import constructor
@@ -239,8 +240,8 @@ def _event_of(
     event.member_of = command.member_of
     event.unvalidated = command.unvalidated
     copy_job_spec(command, event)
-    if command.member_of is not None and command.concurrency_key is None:
-        event.concurrency_key = decision.state.jobs.whole(command.member_of).concurrency_key
+    if command.member_of is not None:
+        _inherit_from_batch(event, decision.state.jobs.whole(command.member_of))
     event.deadline = deadline
     event.retry, event.pinned_retry = stored_retry(command.retry)
     event.replaces = command.unique_key is not None and command.on_conflict is not OnConflict.REJECT
@@ -249,6 +250,15 @@ def _event_of(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
         )
     return event
+
+
+def _inherit_from_batch(event: Enqueued, batch: Job) -> None:
+    """Give a member the concurrency key of its batch, or else the tag that says for whom it was started."""
+    if event.concurrency_key is None:
+        event.concurrency_key = batch.concurrency_key
+    if event.tags or batch.tags or event.concurrency_key != batch.concurrency_key:
+        passed_on = started_for_in(event.tags) or tag_to_pass_on(batch.concurrency_key, batch.tags)
+        event.tags = with_started_for(event.tags, event.concurrency_key, passed_on)
 
 
 def _emit(decision: Decision, event: Enqueued, replaced_change: Job | None) -> None:

@@ -1,14 +1,18 @@
 """Signals: a job waits until an event outside Tidelog lets it run (docs/how-to/dependencies.md)."""
 
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.steps import time_out_signals
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.gates import SIGNAL, waits
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_SIGNAL_BYTES
 from tidelog_events.commands import SendSignal
+from tidelog_events.identity import JobId, QueueName
 from tidelog_events.replies import Result, SignalReply
 from tidelog_events.transitions import Signalled
 
@@ -23,9 +27,7 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
         message = f"the payload has {size} bytes of compact JSON; at most {MAX_SIGNAL_BYTES} are allowed"
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, SignalReply, message=message)
         return
-    state = decision.state
-    waiting = state.queue(command.queue).signals.get(command.key, {})
-    jobs = sorted((state.jobs[job_id] for job_id in waiting), key=attrgetter("enqueue_sequence"))
+    jobs = waiting_for_signal(decision.state, command.queue, command.key, command.job_ids)
     count = 0
     while count < min(len(jobs), _MAX_REACHED) and not decision.is_full:
         job = decision.take(jobs[count].job_id)
@@ -36,6 +38,15 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
         if not waits(job, besides=SIGNAL):
             decision.release(job)
     decision.reply(command, Result.OK, SignalReply, count=count, more=len(jobs) > count or None)
+
+
+def waiting_for_signal(
+    state: PartitionState, queue: QueueName, key: str, job_ids: Sequence[JobId]
+) -> list[AnyJob]:
+    """The jobs that wait for a signal, in the order of their enqueues. Any `job_ids` narrow them."""
+    waiting = state.queue(queue).signals.get(key, {})
+    wanted = [job_id for job_id in dict.fromkeys(job_ids) if job_id in waiting] if job_ids else waiting
+    return sorted((state.jobs[job_id] for job_id in wanted), key=attrgetter("enqueue_sequence"))
 
 
 def expire_signals(decision: Decision, limit: int) -> None:

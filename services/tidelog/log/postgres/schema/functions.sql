@@ -1068,7 +1068,10 @@ BEGIN
                 ELSE true
             END
         ) THEN 'each tag must be a string or an object with one pair of strings, of 1 to 200 characters'
-        WHEN (SELECT count(DISTINCT tag::jsonb) FROM json_array_elements(without_nul(tags)) tag) > 32 THEN
+        WHEN (
+            SELECT count(DISTINCT tag::jsonb) - least(count(tag -> 'tidelog.started-for'), 1)
+            FROM json_array_elements(without_nul(tags)) tag
+        ) > 32 THEN
             'there are more than 32 tags'
         WHEN max_attempts NOT BETWEEN 1 AND 1000 THEN
             format('max_attempts is %s; it must be 1 to 1000', max_attempts)

@@ -8,7 +8,7 @@ The file has envelopes if the application encrypts.
 import asyncio
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from tempfile import SpooledTemporaryFile
@@ -19,16 +19,18 @@ from msgspec.structs import replace
 from tidelog.client.building.entries import follow_up_entry
 from tidelog.client.building.job_options import FollowUpOptions, KeyOption
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, for_store
+from tidelog.client.building.newjob import NewJob, for_store, started_for
+from tidelog.client.building.starter import Starter
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.read_scope import read_scope, without_work
 from tidelog.client.sending.declaring import Declarer
 from tidelog.client.sending.encoding import stored_jobs
+from tidelog.client.sending.key_choice import AskEngine, KeyChooser, KeyRequest, key_at_hand
 from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import UnroutableJob
 from tidelog.util.clock import Backoff, gather
-from tidelog.values.cipher import place_of_step
+from tidelog.values.cipher import STORE_SECONDS, place_of_step
 from tidelog.values.codec import ValueCodec
 from tidelog.values.envelope import KEY_BYTES, Envelope, Key, Place, without_encryption
 from tidelog.values.errors import StoreUnavailable
@@ -95,11 +97,13 @@ class AttemptCodec:
         self,
         codec: ValueCodec,
         declarer: Declarer,
+        ask_engine: AskEngine,
         waits: StoreWaits,
         grant: Grant,
         is_stopping: Callable[[], bool],
     ) -> None:
         self._declarer = declarer
+        self._ask_engine = ask_engine
         self._codec, self._grant, self._waits, self._is_stopping = codec, grant, waits, is_stopping
         self._key, self.large, self.bound = codec.key, codec.large, codec.bound
         self.is_encrypted = codec.key is not None
@@ -119,6 +123,10 @@ class AttemptCodec:
     def has_stand_ins(self) -> bool:
         """Whether a follow-up needs `encode_success`."""
         return bool(self._stand_ins)
+
+    def starter(self) -> Starter:
+        """What the job passes on, once the grant is decoded."""
+        return Starter(self._grant, None if self.data_key_id is None else self._key, self._codec.cipher)
 
     # Reading
 
@@ -246,14 +254,17 @@ class AttemptCodec:
         return reference, reference
 
     async def declared(self, job: NewJob) -> NewJob:
-        """A child or a follow-up as another application declares it. Raises `InvalidCommand`.
+        """A child or a follow-up as another application declares it. Raises `InvalidCommand`."""
+        return await self._until_told(
+            lambda: self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False, can_wait=True)
+        )
 
-        It waits while neither the table nor an engine can tell, which is no fault of the job.
-        """
+    async def _until_told(self, look_up: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a lookup while neither a table nor an engine can tell, which is no fault of the job."""
         backoff, grant = Backoff(), self._grant
         while True:
             try:
-                return await self._declarer.declared(job, DEFAULT_TIMEOUT, is_awaited=False, can_wait=True)
+                return await look_up()
             except LogUnavailable as error:
                 if self._is_stopping():
                     raise asyncio.CancelledError(f"{grant.job_id} should stop") from None
@@ -262,16 +273,16 @@ class AttemptCodec:
             await asyncio.sleep(backoff.take())
 
     async def encrypt_child(self, job: NewJob) -> NewJob:
-        """Encrypt a child with this job's key, unless it names another. Raises as `Cipher.keys_to_write`."""
-        keys = await self._keys_for([job])
-        return job.encrypted(keys[job.data_key]) if keys else job
+        """Give a declared child what it inherits, and encrypt it. Raises as `KeyChooser`."""
+        return (await self._as_sent([job]))[0]
 
-    async def _keys_for(self, jobs: list[NewJob]) -> dict[str | None, Key]:
-        """The key for each `data_key` of these jobs. The result is empty without encryption."""
-        if (own := self._key) is None or (cipher := self._codec.cipher) is None:
-            return {}
-        keys = await cipher.keys_to_write(job.data_key for job in jobs if job.data_key != own.data_key)
-        return keys | {None: own, own.data_key: own}
+    async def _as_sent(self, jobs: list[NewJob]) -> Sequence[NewJob]:
+        starter = self.starter()
+        jobs = [started_for(job, starter.tag) for job in jobs]
+        if (cipher := self._codec.cipher) is None:
+            return jobs
+        chooser = KeyChooser(cipher, self._ask_engine)
+        return await self._until_told(lambda: chooser.encrypted(jobs, starter, STORE_SECONDS))
 
     async def store_child(self, job: NewJob) -> NewJob:
         """Store the payload of an encrypted child, if it is large."""
@@ -288,32 +299,34 @@ class AttemptCodec:
         stand-in of about the right size, which `encode_success` replaces.
         """
         request = for_store(job, self.large)
-        sent = new = NewJob(request, key=key, **options)
+        new, starter = NewJob(request, key=key, **options), self.starter()
+        sent = started_for(new, starter.tag)
         is_large = self.large is not None and needs_store(request.payload, _FOLLOW_UP_BYTES)
-        own = used = self._key
-        if own is not None and new.data_key is not None and new.data_key != own.data_key:
-            used = Key.for_data(new.data_key, os.urandom(KEY_BYTES))
-        if used is not None:
-            sent = new.encrypted(used)
+        is_final = not is_large and not self._declarer.needs_lookup(new)
+        if (cipher := self._codec.cipher) is not None:
+            wanted = KeyRequest.of_job(new)
+            used = key_at_hand(cipher.encryption, wanted, starter)
+            if used is None or new.is_batch or wanted.batch_to_follow(starter):
+                is_final = False  # a batch and its members get their keys together
+            sent = sent.encrypted(used or Key.for_data(new.data_key or new.job_id, os.urandom(KEY_BYTES)))
         if is_large:  # numbered, since a chunk that is called again gives the same id to another payload
             sent = sent.with_reference(dumps(str(len(self._stand_ins)).zfill(MAX_REFERENCE_BYTES)))
         entry = follow_up_entry(sent)
-        if is_large or used is not own or self._declarer.needs_lookup(new):
+        if not is_final:
             self._stand_ins[entry] = new, is_large
         return new.job_id, entry
 
     async def encode_success(self, success: Success, *, is_large: bool) -> None:
         """Store the output if it `is_large`, and give each follow-up its final entry."""
         stand_ins = [entry for entry in success.follow_ups if entry in self._stand_ins]
-        jobs = {entry: await self.declared(self._stand_ins[entry][0]) for entry in stand_ins}
-        keys = await self._keys_for(list(jobs.values()))
+        declared = [await self.declared(self._stand_ins[entry][0]) for entry in stand_ins]
+        jobs = dict(zip(stand_ins, await self._as_sent(declared), strict=True))
         if is_large and self.large is not None:
             success.output = await self._patiently(lambda: self._codec.store(success.output))
-        final = {entry: await self._final_entry(entry, job, keys) for entry, job in jobs.items()}
+        final = {entry: await self._final_entry(entry, job) for entry, job in jobs.items()}
         success.follow_ups = tuple(final.get(entry, entry) for entry in success.follow_ups)
 
-    async def _final_entry(self, entry: JsonBytes, job: NewJob, keys: dict[str | None, Key]) -> JsonBytes:
-        job = job.encrypted(keys[job.data_key]) if keys else job
+    async def _final_entry(self, entry: JsonBytes, job: NewJob) -> JsonBytes:
         _, is_large = self._stand_ins[entry]
         if is_large:
             store = partial(self._codec.store, job.command().payload, is_payload=True)
