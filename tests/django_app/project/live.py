@@ -153,6 +153,16 @@ class Running(TestCase):
         ):
             tasks.item_of.using(data_key="user-1").enqueue(order.id)
 
+    def test_a_task_passes_its_data_key_on(self):
+        order = Order.objects.create(item="pills")
+        ids = finished(tasks.item_twice.using(data_key="user-3").enqueue(order.id)).return_value
+        for result_id in ids:
+            finished(tasks.item_of.get_result(result_id))
+        app.sync_client().erase("user-3")
+        inherits, opts_out = map(tasks.item_of.get_result, ids)
+        self.assertRaises(DataKeyErased, getattr, inherits, "return_value")
+        assert opts_out.return_value == "pills"
+
     def test_dashboard(self):
         job_id = app.sync_client().enqueue("later", {"card": "Visa gold"}, queue="idle")
         app.sync_client().get(job_id)

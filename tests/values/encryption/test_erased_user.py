@@ -7,13 +7,16 @@ from contextlib import closing
 
 import httpx
 import psycopg
+import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from tests.cli.running import Installation
 from tests.values.encryption import contract
 from tests.values.encryption.test_erasure import ERASED, KEPT, KEY, data_keys, dump_of, records_of
 
-from tidelog import App, Settings, Signal, outbox
+from tidelog import App, ReplyTimeout, Settings, Signal, outbox
+from tidelog.cli.admin import initialise
 from tidelog.encryption import Encryption, Keys
+from tidelog.log.port import LogUnavailable
 
 SHOP = f"""\
 import psycopg
@@ -103,6 +106,11 @@ def test_nothing_of_an_erased_user_can_be_decrypted(tmp_path, postgres_dsn, monk
                 member = outbox.enqueue(connection, "mail", text, member_of=batch.job_id, app=app)
             client.wait(member)
 
+        without_tables = Settings(**given | {"postgres": "postgresql:///absent?host=/absent"})
+        with closing(App(without_tables, encryption=new_process().encryption).sync_client()) as sender:
+            jobs.append(client.enqueue("mail", {"text": KEPT}, signal=Signal("go")))
+            assert (sender.signal_job(jobs[-1], "note", KEPT), sender.signal("go", KEPT)) == ("Ok", 1)
+
         kept = client.enqueue("mail", {"text": KEPT})
         assert {client.wait(each).state for each in (*jobs, verify, batch.job_id, kept)} == {"Succeeded"}
         client.wait(client.rerun(jobs[0]))
@@ -113,3 +121,16 @@ def test_nothing_of_an_erased_user_can_be_decrypted(tmp_path, postgres_dsn, monk
     readable = stored + opened(stored, [KEY, *asyncio.run(data_keys(postgres_dsn))[0].values()])
     assert (ERASED.encode() in readable, KEPT.encode() in readable) == (False, True)
     assert (ERASED * 50_000).encode() in opened(stored, before.values())
+
+
+async def test_without_an_engine_a_payload_is_written_only_if_its_key_is_certain(postgres_dsn):
+    settings = Settings(log=postgres_dsn, postgres=postgres_dsn, partitions=1)
+    await initialise(settings)
+    async with App(settings, encryption=Encryption(Keys({"k": KEY}))).client() as client:
+        with pytest.raises(LogUnavailable, match="nothing was sent"):
+            await client.signal_job("default/a", "unknown-key", ERASED, timeout=0.2)
+        with pytest.raises(ReplyTimeout):
+            await client.signal_job("default/a", "no-key", KEPT, data_key=False, timeout=0.2)
+
+    records = await records_of(settings)
+    assert (b"unknown-key" in records, b"no-key" in records) == (False, True)

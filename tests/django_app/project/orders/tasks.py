@@ -22,6 +22,11 @@ def echo(*args, **kwargs):
 
 
 @task
+def item_twice(order_id):
+    return [item_of.enqueue(order_id).id, item_of.using(data_key=False).enqueue(order_id).id]
+
+
+@task
 def fail():
     raise Order.DoesNotExist("no such order")
 
