@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from tidelog.client.following import Emitted, JobStatus, Withdrawn
     from tidelog.client.lists.bulk_actions import BulkResult
     from tidelog.client.lists.job_query import JobList
+    from tidelog.client.removal.outcome import TenantNotRemoved, TenantRemoval
     from tidelog.client.sync import SyncClient
     from tidelog.explain.past.answers import HistoryIncomplete, KeyUsage, PastJob
     from tidelog.explain.unknown_queue import UnknownQueue
@@ -188,6 +189,8 @@ __all__ = [
     "StoreUnavailable",
     "StrictContext",
     "SyncClient",
+    "TenantNotRemoved",
+    "TenantRemoval",
     "TidelogError",
     "TimeKind",
     "TimePart",
@@ -226,6 +229,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.following",
     "tidelog.client.lists.bulk_actions",
     "tidelog.client.lists.job_query",
+    "tidelog.client.removal.outcome",
     "tidelog.client.building.job_options",
     "tidelog.client.building.newjob",
     "tidelog.client.building.debounce",

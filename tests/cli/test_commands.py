@@ -45,6 +45,7 @@ CHANGING = [
     ["reschedule", "q/k"],
     ["purge", "q/k"],
     ["erase", "user-1"],
+    ["remove-tenant", "acme", "--yes"],
     ["rerun", "q/k"],
     ["signal", "key"],
     ["pause", "q"],
@@ -155,8 +156,9 @@ def test_no_command_opens_the_log_twice_at_once(
     monkeypatch.setattr(PostgresLog, "open", counted_open)
     monkeypatch.setattr(PostgresLog, "close", counted_close)
     explained = [["cancel", cancelled], ["resume", cancelled], ["requeue", cancelled, "--from-step", "a"]]
+    removal = ["remove-tenant", "nobody"]
     most = {}
-    for arguments in [*READING, ["repeat-lost"], ["pause", "q"], ["resume", "q"], *explained]:
+    for arguments in [*READING, ["repeat-lost"], ["pause", "q"], ["resume", "q"], *explained, removal]:
         counts.clear()
         running.run(*arguments)
         most[" ".join(arguments)] = max(counts, default=0)

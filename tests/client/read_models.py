@@ -20,7 +20,7 @@ from tidelog_projections.read.jobs import JobFilter
 
 _QUERIES = (
     *("job", "page", "among", "having", "waiters", "children", "earlier_states"),
-    *("steps", "members", "workflow", "workflow_jobs", "positions"),
+    *("steps", "members", "workflow", "workflow_jobs", "positions", "key_controls"),
 )
 _AMONG = VirtualReadModel.among
 

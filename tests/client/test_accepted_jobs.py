@@ -119,6 +119,10 @@ async def first_update(client, job_id):
     return await anext(client.follow(job_id))
 
 
+async def has_jobs(removal):
+    return (await removal).jobs
+
+
 async def is_matched(action):
     return (await action).matched == 1
 
@@ -151,6 +155,7 @@ READS_OF_ANYBODY = {
     "wait": lambda client, ids: has_ended(client.wait(ids.doomed)),
     "result": lambda client, ids: has_ended(client.result(ids.doomed)),
     "schedule": lambda client, _: client.schedule(f"{NEAR}/nightly"),
+    "remove_tenant": lambda client, _: has_jobs(client.remove_tenant("acme", dry_run=True)),
     "jobs.cancel": lambda client, _: is_matched(client.jobs(wire_name="cancelled").cancel()),
     "jobs.reschedule": lambda client, _: is_matched(client.jobs(wire_name="moved").reschedule(delay=HOUR)),
 }

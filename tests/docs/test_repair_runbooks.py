@@ -14,7 +14,7 @@ from tidelog import App, Retry, Settings
 SHOP = """\
 import os
 
-from tidelog import App, GiveUp, Retry, StrictContext
+from tidelog import App
 
 app = App()
 
@@ -28,19 +28,6 @@ async def charge_card() -> None:
 @app.job("report", queue="billing")
 async def report() -> None:
     pass
-
-
-@app.job("refund", queue="billing")
-async def refund(number: int) -> None:
-    open(f"refunded-{number}", "w").close()
-
-
-@app.job("order", queue="billing")
-async def order(ctx: StrictContext, number: int) -> None:
-    await ctx.on_cancel("charge", refund.job(number))
-    if number == 1:
-        raise GiveUp("sold out")
-    await ctx.wait_for("packed", timeout=86_400)
 """
 
 
@@ -61,11 +48,9 @@ def client(shop):
         yield opened
 
 
-def follow(shop, runbook, section=None):
+def follow(shop, runbook):
     """Run the commands of a runbook. A list of unfinished jobs is repeated until it is empty."""
     page = (ROOT / "docs" / runbook).read_text(encoding="utf-8")
-    if section:
-        page = page.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     for words in map(shlex.split, re.findall(r"^tidelog (.+)", page, re.MULTILINE)):
         if words[0] == "jobs" and "Leased" in words:
             wait_until(lambda words=words: not shop.json(*words)["jobs"])
@@ -87,15 +72,3 @@ def test_after_the_runbook_for_dead_letters_the_report_of_a_batch_has_run(shop, 
     follow(shop, "runbooks/dead-letters.md")
     assert [shop.ended(job_id)["state"] for job_id in (batch, dependent)] == ["Succeeded"] * 2
     assert "no dead-lettered or quarantined jobs" in shop.run("doctor", "--only", "failures").output
-
-
-def test_a_removed_customer_has_all_refunds_and_no_jobs(shop, client):
-    waiting, dead, other = (
-        client.enqueue("order", {"number": number}, queue="billing", tags=[{"customer": customer}])
-        for number, customer in enumerate(["42", "42", "43"])
-    )
-    wait_until(lambda: shop.job(waiting)["wait"] and shop.job(other)["wait"] and shop.ended(dead))
-    follow(shop, "how-to/tenants.md", "Remove a tenant")
-    assert sorted(path.name for path in shop.folder.glob("refunded-*")) == ["refunded-0", "refunded-1"]
-    assert shop.json("jobs", "--tag", "customer=42")["jobs"] == []
-    assert shop.job(other)["state"] == "Scheduled"

@@ -194,3 +194,9 @@ async def busiest_keys(
         for name, running, waiting, due, oldest_due, _ in rows
     ]
     return KeyList(keys, rows[0]["total"] if rows else 0)
+
+
+async def all_controls(connection: Connection, key: str) -> list[KeyControls]:
+    """The controls of a key in all queues. A pause in all of them has one record for each partition."""
+    query = "SELECT * FROM tidelog.key_controls WHERE concurrency_key = $1 ORDER BY queue, partition"
+    return [read_controls(row) for row in await connection.fetch(query, storable(key))]

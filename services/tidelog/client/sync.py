@@ -179,6 +179,7 @@ class SyncClient(SyncResults):
     pause_key = without_await(Client.pause_key)
     resume_key = without_await(Client.resume_key)
     set_key = without_await(Client.set_key)
+    remove_tenant = without_await(Client.remove_tenant)
     execute = without_await(Client.execute)
     execute_enqueues = without_await(Client.execute_enqueues)
     put_schedule = without_await(Client.put_schedule)

@@ -389,6 +389,7 @@ class Harness(Assertions):
     pause_key = _of_client(Client.pause_key)
     resume_key = _of_client(Client.resume_key)
     set_key = _of_client(Client.set_key)
+    remove_tenant = _of_client(Client.remove_tenant)
     execute = _of_client(Client.execute)
     execute_enqueues = _of_client(Client.execute_enqueues)
     put_schedule = _of_client(Client.put_schedule)

@@ -106,6 +106,7 @@ fair idle on
 retire nobody
 keys --all-queues --key idle --pause
 keys idle
+remove-tenant idle --yes
 what-if --queue mail --limit 1
 schedules
 schedule mail/new-year
