@@ -89,6 +89,7 @@ nav:
           - how-to/order-and-deadlines.md
           - how-to/queues.md
           - how-to/tenants.md
+          - how-to/usage.md
       - Connect your application:
           - how-to/job-types.md
           - how-to/django.md
@@ -179,4 +180,5 @@ nav:
       - adr/0028-the-log-knows-workers-and-job-types.md
       - adr/0029-a-run-covers-the-changes-of-a-debounce.md
       - adr/0030-a-strict-rate-counts-its-starts.md
+      - adr/0031-usage-has-a-position-of-its-own.md
       - adr/0032-a-job-passes-on-whose-it-is.md

@@ -19,7 +19,7 @@ from tidelog_postgres.lookups import SETTINGS, joined
 from tidelog_postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.errors import Unstorable
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
-from tidelog_projections.tables import job_values
+from tidelog_projections.tables import job_values, usage
 from tidelog_projections.tables.failures import PUT_FAILURES
 from tidelog_projections.tables.fold import Changes, JobChange, QueueRow
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS, History
@@ -217,6 +217,8 @@ class _BatchWriter:
                     if not is_complete:
                         raise _RowChanged
                     live.update(known, changes)
+            if new.position.sequence != start.sequence:
+                await usage.add_batch(connection, start, self.batch.entries)
             await self._insert_rejects(new.rejected)
             written_at = await put_position(connection, new.position, reset_at)
         if live is not None and known is not None:

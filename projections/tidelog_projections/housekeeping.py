@@ -9,7 +9,7 @@ from tidelog_postgres.errors import ProjectionRefused, QueryTimeout
 from tidelog_postgres.silence import end_silent
 from tidelog_postgres.statements import row_count
 from tidelog_projections.apply import begin
-from tidelog_projections.tables import job_values, statistics
+from tidelog_projections.tables import job_values, statistics, usage
 
 if TYPE_CHECKING:
     from tidelog_postgres.connection import Connection, Postgres
@@ -45,6 +45,13 @@ _MERGE_MINUTES: Final = (
     f"WITH minutes AS ({_delete('queue_activity', 'window_seconds = 60 AND window_start < $1')} RETURNING *)"
     f" {statistics.ADD_MINUTES_TO_HOURS}"
 )
+# No row goes before its time is a gap in all partitions, even if the first statement has failed.
+_IS_EXPIRED_USAGE: Final = f"window_start < $1 AND NOT EXISTS ({usage.UNNOTED_EXPIRIES})"
+_EXPIRE_USAGE: Final = (
+    usage.NOTE_EXPIRY,
+    _delete(usage.DAYS, _IS_EXPIRED_USAGE),
+    _delete(usage.HOURS, _IS_EXPIRED_USAGE),
+)
 
 
 async def delete_old(postgres: Postgres, now: Instant) -> None:
@@ -55,8 +62,10 @@ async def delete_old(postgres: Postgres, now: Instant) -> None:
     await postgres.run(partial(end_silent, lock=_HOUSEKEEPING_LOCK))
     now = min(now, await postgres.run(lambda connection: connection.fetchval("SELECT now()")))
     limits = {statement: Instant(now - kept) for statement, kept in _KEPT.items()}
+    limits[_MERGE_MINUTES] = statistics.oldest_minute(now)
+    limits |= dict.fromkeys(_EXPIRE_USAGE, usage.oldest_day(now))
     errors = []
-    for statement, limit in (limits | {_MERGE_MINUTES: statistics.oldest_minute(now)}).items():
+    for statement, limit in limits.items():
         try:
             while await postgres.run(partial(_run_slice, statement, limit)):
                 pass

@@ -2,7 +2,8 @@
 
 Jobs and schedules come from the state of the engines, which is complete. History, audit and statistics come
 from the transitions that the log still has. These are applied as by a projector, and never change a row that
-already includes them. The audit of the events that retention has deleted is taken from the old tables.
+already includes them. The audit of the events that retention has deleted is taken from the old tables, and
+their usage stays there (`usage_merge.py`).
 """
 
 import logging
@@ -24,11 +25,12 @@ from tidelog_projections.errors import RebuildRunning
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.read.lost_changes import Forks
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
-from tidelog_projections.tables import job_values
+from tidelog_projections.tables import job_values, usage
 from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.position import LoggedEvent
 from tidelog_projections.tables.statistics import NameLimit
+from tidelog_projections.usage_merge import merge_usage
 from tidelog_projections.versions import SWAP_LOCK
 
 if TYPE_CHECKING:
@@ -193,6 +195,7 @@ class Rebuild:
         async with _fenced(self._connection, self._lock):
             await begin(self._connection, NEW_SCHEMA)
             await put_position(self._connection, position, None if reset is None else reset.at)
+            await usage.begin_partitions(self._connection, [position.partition], position.sequence)
 
     async def apply(self, batch: EventBatch) -> ProjectionPosition:
         """Write a batch of transitions, as `Projection.apply` does."""
@@ -255,6 +258,7 @@ class Rebuild:
                 async with _unless_damaged(connection, _AUDIT_GOES):
                     for partition, sequence in self._last_deleted.items():
                         await connection.execute(_KEEP_AUDIT, partition, sequence, timeout=TABLE_SECONDS)
+                await merge_usage(connection, NEW_SCHEMA, self.forks.lost_periods(), TABLE_SECONDS)
                 await swap(connection, self._address)
         except asyncpg.LockNotAvailableError as error:
             raise ProjectionRefused(

@@ -14,6 +14,7 @@ from tidelog_postgres.errors import ProjectionRefused
 from tidelog_postgres.migration import migrate
 from tidelog_projections.read.archive import keep_archive
 from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS
+from tidelog_projections.usage_merge import USAGE_TABLES
 from tidelog_projections.versions import PROJECTION
 
 if TYPE_CHECKING:
@@ -144,12 +145,13 @@ async def _plan(connection: Connection, address: str) -> _Plan:
     new = await find_attachments(connection, NEW_SCHEMA)
     new = [each for each in new if each.category != "mode"]  # `_replace` resets these
     old = await find_attachments(connection, SCHEMA)
-    # The schema may also have tables of users. The archive stays in any case.
+    # The schema may also have tables of users. The archive and usage stay in any case.
     ours = {each.subject for each in new if each.kind != "INDEX"}
     obstacles = [text for (text,) in await connection.fetch(_OBSTACLES, ours)]
-    if _ARCHIVE in _names(old, "TABLE"):
-        new = [each for each in new if each.parent != _ARCHIVE]
-        ours.remove(_ARCHIVE)
+    for kept in ({_ARCHIVE}, USAGE_TABLES):
+        if kept <= set(_names(old, "TABLE")):
+            new = [each for each in new if each.parent not in kept]
+            ours -= kept
     old = [each for each in old if (each.parent if each.kind == "INDEX" else each.subject) in ours]
     missing = _missing(new, old)
     lost = _lost_by_replacing(new, old) if missing else []

@@ -173,6 +173,9 @@ def _section(relation: Relation, earlier: Sequence[Relation]) -> str:
             "These columns are added, or differ:"
         )
         columns = [column for column in columns if column not in common]
+        if not columns:
+            parts[-1] = parts[-1].removesuffix(" These columns are added, or differ:") + "\n"
+            return "\n\n".join(parts)
     rows = "".join(
         f"| `{column.name}` | {'•' if column.is_required else ''} | {column.type} | {column.note} |\n"
         for column in columns

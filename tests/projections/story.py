@@ -109,7 +109,8 @@ def batch_of(events: SequenceOf[Transition]) -> EventBatch:
 def records_of(events: SequenceOf[Transition], topics: Topics) -> list[NewRecord]:
     """The records of these events."""
     return [
-        NewRecord(topics.transitions, event.partition, b"key", encode_transition(event)) for event in events
+        NewRecord(topics.transitions, event.partition, event.record_key.encode(), encode_transition(event))
+        for event in events
     ]
 
 

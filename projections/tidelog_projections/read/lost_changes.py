@@ -157,6 +157,14 @@ class Forks:
                     self._forks[end] = entry.event.at, entry.event.sequence
                     break
 
+    def lost_periods(self) -> dict[int, tuple[int, int]]:
+        """For each partition that has lost its end, the times of the fork and of the tables' last event."""
+        return {
+            end.partition: (fork[0], end.at)
+            for end, fork in self._forks.items()
+            if end.saved_at is None and fork < (end.at, end.sequence)
+        }
+
     async def save(self, connection: Connection, timeout: float) -> dict[str, int]:
         """Save the lost changes, and drop the saved ones that are back. Returns the counts by action."""
         lost = []

@@ -8,7 +8,7 @@ from tidelog.cli.common import lazy_log, open_reads
 from tidelog.cli.console import LongTable, format_tags, format_time, print_json_lines, print_message, truncate
 from tidelog.cli.progress import ProgressBar
 from tidelog.client.methods.past import check_queue_exists
-from tidelog.explain.past.reading import read_past
+from tidelog.client.usage import answer_past
 from tidelog.explain.past.worksheet import Worksheet
 from tidelog.util.formatting import seconds
 
@@ -28,12 +28,13 @@ _KEY_COLUMNS: Final = ("queue", "key", *_KEY_NUMBERS)
 
 
 async def print_past(settings: Settings, question: PastQuestion, *, as_json: bool) -> None:
-    """Print what the log has. Then raise `HistoryIncomplete` if that may not be all."""
+    """Print what the log and the tables have. Then raise `HistoryIncomplete` if that may not be all."""
     with Worksheet(question) as sheet:
         async with lazy_log(settings) as lazy, open_reads(settings, lazy) as reads:
             log = await lazy.get()
             with ProgressBar("records") as bar:
-                await read_past(log, settings.topics.transitions, sheet, partial(bar.show, "Reading the log"))
+                report = partial(bar.show, "Reading the log")
+                await answer_past(reads, log, settings.topics.transitions, sheet, report)
             await check_queue_exists(reads, sheet)
         if question.by_key:
             count = await _print(sheet.usage(), _KEY_COLUMNS, _key_cells, as_json=as_json)

@@ -41,10 +41,21 @@ _INSTRUCTIONS: Final = (
     "`version` as `if_version`: then nothing happens if it has changed."
 )
 _NOT_TOOLS: Final = frozenset(
-    {"events", "payload", "output", "erase", "keys", "paused_keys", "change_key", "change_key_everywhere"}
+    {
+        "events",
+        "payload",
+        "output",
+        "erase",
+        "keys",
+        "paused_keys",
+        "change_key",
+        "change_key_everywhere",
+        "usage",
+    }
 )
 """`events` is a stream, the tool `job` has payload and output, and a mistaken `erase` cannot be undone. The
-controls of keys are the plans and suspensions of customers, which people or programs decide."""
+controls and the usage of keys are the plans, suspensions and bills of customers, which
+people or programs decide."""
 _HARMLESS: Final = (
     "close_batch",
     "pause_job",

@@ -1,4 +1,4 @@
-"""The methods of `Client` that read the past from the log."""
+"""The methods of `Client` that read the past."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -82,7 +82,10 @@ class PastMethods(ClientBase):
         on_progress: Callable[[int, int], None] | None = None,
         **filters: Unpack[PastFilters],
     ) -> AsyncIterator[KeyUsage]:
-        """Yield the totals of `past_jobs` for each concurrency key of each queue, sorted by queue and key.
+        """Yield the usage of each concurrency key of each queue in a period, sorted by queue and key.
+
+        Whole hours of UTC come from the tables, which is fast and outlasts the log. Parts of hours, hours
+        that the tables lack, and questions with tags are read from the log.
 
         It takes the arguments of `past_jobs`, and raises its errors.
         """

@@ -3,7 +3,7 @@ May use: `security`, `operations.py` and `connections.py`.
 Start at: `common.py`.
 """
 
-from tidelog.monitor.api import commands, events, keys, lists, reading
+from tidelog.monitor.api import commands, events, keys, lists, reading, usage
 from tidelog.monitor.api.common import V1
 
-__all__ = ["V1", "commands", "events", "keys", "lists", "reading"]
+__all__ = ["V1", "commands", "events", "keys", "lists", "reading", "usage"]

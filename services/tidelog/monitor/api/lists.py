@@ -83,7 +83,8 @@ def _instant(name: str, text: str | None) -> Instant | None:
         raise InvalidCommand(name, f"{name} is {error}") from None
 
 
-def _datetime(name: str, text: str | None) -> datetime | None:
+def read_time(name: str, text: str | None) -> datetime | None:
+    """The time in a query parameter. Raises `InvalidCommand`."""
     instant = _instant(name, text)
     return None if instant is None else to_datetime(instant)
 
@@ -96,12 +97,16 @@ def _page_response(
     request: Request, page: JobPage | SchedulePage | AuditPage | Queues, content: object = None
 ) -> Response:
     """A page, with a link to the next one. `content` replaces the page itself."""
-    headers = {}
-    if page.after is not None:
-        query = [pair for pair in request.query_params.multi_items() if pair[0] != "after"]
-        address = f"{quote(request.scope['path'])}?{urlencode([*query, ('after', page.after)])}"
-        headers["Link"] = f'<{address}>; rel="next"'
-    return json_response(content or _visible(request, page), headers=headers)
+    return json_response(content or _visible(request, page), headers=next_page_link(request, page.after))
+
+
+def next_page_link(request: Request, after: str | None) -> dict[str, str]:
+    """The header with the address of the next page, if there is one."""
+    if after is None:
+        return {}
+    query = [pair for pair in request.query_params.multi_items() if pair[0] != "after"]
+    address = f"{quote(request.scope['path'])}?{urlencode([*query, ('after', after)])}"
+    return {"Link": f'<{address}>; rel="next"'}
 
 
 # --- Jobs
@@ -152,8 +157,8 @@ def job_filter(
         worker_id=worker_id,
         failure_group=failure_group,
         retrying=retrying,
-        since=_datetime("since", since),
-        until=_datetime("until", until),
+        since=read_time("since", since),
+        until=read_time("until", until),
         order=order,
     )
 

@@ -8,6 +8,7 @@ from tidelog.admin.limit_texts import own_limits, spelled
 from tidelog.client.building.checking import check_queue
 from tidelog.client.freshness import Writes
 from tidelog.monitor.key_commands import execute_for_key
+from tidelog.monitor.pages.key_usage import UsageRow, usage_rows
 from tidelog.monitor.pages.queue_limits import read_limit, store
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, action
@@ -49,7 +50,7 @@ class ShownKeys(NamedTuple):
     Attributes:
         rows: each key with the texts of its own limits.
         is_sample: whether the queue has too many jobs to count them all.
-        chosen: the key in the page's address. Then it is the only row, and has `fields`.
+        chosen: the key in the page's address. Then it is the only row, and has `fields` and `usage`.
     """
 
     rows: list[tuple[KeyJobs, list[str]]]
@@ -57,6 +58,7 @@ class ShownKeys(NamedTuple):
     is_sample: bool
     chosen: str | None
     fields: list[KeyField]
+    usage: list[UsageRow]
 
 
 async def key_table(page: Page, load: QueueLoad, now: Instant) -> ShownKeys:
@@ -72,7 +74,9 @@ async def key_table(page: Page, load: QueueLoad, now: Instant) -> ShownKeys:
     fields = [
         KeyField(name, label, _seen(found[0].load.own, name)) for name, label in _LABELS.items() if chosen
     ]
-    return ShownKeys([(each, own_limits(each.load.own)) for each in found], total, is_sample, chosen, fields)
+    usage = [] if chosen is None else await usage_rows(projection, load.settings.queue, chosen, now)
+    rows = [(each, own_limits(each.load.own)) for each in found]
+    return ShownKeys(rows, total, is_sample, chosen, fields, usage)
 
 
 def _seen(own: KeyControls | None, name: str) -> str:

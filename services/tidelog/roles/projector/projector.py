@@ -24,6 +24,7 @@ from tidelog.log.traffic import BatchLimit
 from tidelog.roles.projector.batching import READ_SECONDS, Batcher
 from tidelog.roles.projector.records import entry_of, store
 from tidelog.roles.projector.roster_repair import RosterRepair
+from tidelog.roles.projector.usage_repair import UsageRepair
 from tidelog.util.clock import Backoff, Clock, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.codec import UnknownVersion
@@ -132,6 +133,9 @@ class Projector:
         self._limit = BatchLimit(batch_records, least=1, seconds=_WRITE_SECONDS)
         self._clock = clock
         self._assigned: frozenset[Partition] = frozenset()
+        self._verified: frozenset[Partition] = frozenset()
+        """The assigned partitions, once `_open` has compared their positions with the log."""
+        self._usage = UsageRepair(log, topics, projection, clock)
         self._member: Member | None = None
         self._positions: dict[Partition, ProjectionPosition] = {}
         self._blocked: dict[Partition, asyncio.Task[None]] = {}
@@ -172,11 +176,15 @@ class Projector:
         repairing = asyncio.create_task(
             repair.run(has_ended, lambda: self._assigned - self.stopped.keys()), name="tidelog roster repair"
         )
+        counting = asyncio.create_task(
+            self._usage.run(has_ended, lambda: self._verified - self.stopped.keys()),
+            name="tidelog usage repair",
+        )
         try:
             await self._take_part(stop)
         finally:
             has_ended.set()
-            await asyncio.gather(housekeeping, repairing)
+            await asyncio.gather(housekeeping, repairing, counting)
 
     async def _take_part(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
@@ -313,6 +321,7 @@ class Projector:
 
     async def _open(self, assigned: frozenset[Partition]) -> Reader | None:
         """A reader of the partitions that have not stopped, from their positions in Postgres."""
+        self._verified = frozenset()
         positions = await self._projection.positions()
         await self._log.check_not_moved()  # otherwise the positions may be those of the new log
         self._watch = TopicWatch(self._log, await self._log.topic_ids([self._topics.transitions]))
@@ -341,6 +350,9 @@ class Projector:
             # None of the records that were read is in this log. So the unread partitions must stop too.
             self._stop_unread([source for source in offsets if source not in marks])
             offsets = {source: offset for source, offset in offsets.items() if source in marks}
+        if offsets:
+            await self._usage.begin()
+        self._verified = assigned
         return await self._log.reader(offsets) if offsets else None
 
     async def _write(self, reader: Reader, records: list[Record], assigned: frozenset[Partition]) -> bool:
