@@ -32,7 +32,10 @@ FRONTS = {
 @pytest.fixture
 def patient(monkeypatch):
     """On a busy machine, a server that answers must not count as silent."""
-    for module in ("tidelog.runtime.running", "tidelog.app"):  # the first must import the real function
+    for module in (
+        "tidelog.runtime.running",
+        "tidelog.client.opening",
+    ):  # the first must import the real function
         monkeypatch.setattr(f"{module}.answer_seconds", lambda _: SECONDS)
 
 

@@ -9,18 +9,20 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
-from tidelog.client.client import Client
 from tidelog.client.waiting import GRACE_SECONDS, Promise
 from tidelog.log.port import LogUnavailable
 from tidelog.util.threads import fulfil, start_native_thread
+
+if TYPE_CHECKING:
+    from tidelog.client.client import Client
 
 _logger = logging.getLogger(__name__)
 
 _CLOSE_SECONDS: Final = 10.0
 
-OpenClient: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
+OpenClient: TypeAlias = Callable[[], AbstractAsyncContextManager["Client"]]
 
 
 class ClientThread:

@@ -4,13 +4,12 @@ The id of a copy follows from the original job and a generation, even if the cop
 So a rerun may be repeated, even after its copies have ended and match its filters.
 """
 
-import re
-from collections.abc import Iterable, Sequence
-from datetime import datetime
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final
 
 from tidelog.client.building.ids import new_id, now
+from tidelog.client.copy_ids import COPY_KEY, RERUN_OF, tick_of
 from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
 from tidelog.client.reading import ReadModel
 from tidelog.client.sending.dispatcher import Dispatcher
@@ -20,7 +19,6 @@ from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
 from tidelog_events.causes import data_key_erased, is_changed_by_validator
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import CommandId, JobId
-from tidelog_events.instants import Instant, from_datetime
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import EnqueueReply, Result
@@ -32,9 +30,6 @@ from tidelog_events.wire import Tag, Tags
 from tidelog_projections.tables.job_values import UNWRITTEN_TAG
 
 MAX_GENERATION: Final = 999_999
-_TICK: Final = re.compile(r"@([0-9]{8}T[0-9]{6}Z)$")
-_COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
-_TAG: Final = "rerun_of"
 
 
 async def checked_copy(
@@ -60,12 +55,12 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
     key = job.job_id.partition("/")[2]
     options = {name: getattr(job, name) for name in JobSpec.__struct_fields__}
     tags = tuple(tag for tag in job.tags if tag[0] != UNWRITTEN_TAG)
-    if earlier := _COPY.fullmatch(key):
+    if earlier := COPY_KEY.fullmatch(key):
         origin = earlier[1]
     else:
         # An id is free again after a purge.
         origin = blake2b(f"{job.job_id} {job.enqueued_at}".encode(), digest_size=16).hexdigest()
-        tags = (*tags, (_TAG, key[:MAX_TAG_CHARS]))
+        tags = (*tags, (RERUN_OF, key[:MAX_TAG_CHARS]))
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
     options |= {"payload": JsonBytes(job.payload), "tags": _within_limit(tags, job.concurrency_key)}
@@ -88,13 +83,6 @@ def _within_limit(tags: Sequence[Tag], concurrency_key: str | None) -> Tags:
     """The first tags, and in any case the one that says for which key the job was started."""
     counted = Tags(tag for tag in tags if tag[0] != STARTED_FOR)[:MAX_TAGS]
     return with_started_for(Tags(counted), concurrency_key, started_for_in(tags))
-
-
-def tick_of(job_id: str, tags: Iterable[Tag]) -> Instant | None:
-    """The tick of a schedule's job, or of its copy. None for a job that was triggered by hand."""
-    original = next((tag[1] for tag in tags if isinstance(tag, tuple) and tag[0] == _TAG), job_id)
-    tick = _TICK.search(original if _COPY.fullmatch(job_id.partition("/")[2]) else job_id)
-    return None if tick is None else from_datetime(datetime.fromisoformat(tick[1]))
 
 
 def check_generation(generation: int) -> int:

@@ -7,12 +7,13 @@ from tidelog.client.building.checking import check_job_id
 from tidelog.client.client import Client
 from tidelog.client.freshness import Writes
 from tidelog.client.invalid import InvalidCommand
-from tidelog.client.methods.base import guarded_client, readable_job
+from tidelog.client.methods.base import readable_job
 from tidelog.client.sync import without_await
+from tidelog.client.views import guarded_client
 from tidelog.django.configuration import is_in_databases, is_testing
 from tidelog.django.project import project_app
 from tidelog.django.task_results import ResultId, abbreviate
-from tidelog.values.rows import raise_error
+from tidelog.values.guards import raise_error
 from tidelog_events.record import JobRecord
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import queues

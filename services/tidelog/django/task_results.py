@@ -14,7 +14,7 @@ from django.utils import timezone
 from tidelog.django.task_api import TaskError, TaskResult, TaskResultStatus, update
 from tidelog.handler.attempt_log import split_detail
 from tidelog.handler.failure import in_pythons_order
-from tidelog.values.rows import guards_of, unguarded, with_guards
+from tidelog.values.guards import guards_of, unguarded, with_guards
 from tidelog_events.causes import exception_class
 from tidelog_events.identity import has_time, is_generated
 from tidelog_events.instants import Instant, to_datetime

@@ -15,9 +15,6 @@ from tidelog.handler.signature import DefinitionError
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName, actor_of
 from tidelog_events.limits import UNLIMITED, Limits
-from tidelog_projections.projection import Projection
-from tidelog_projections.read.queues import loads
-from tidelog_projections.tables.job_types import job_types
 
 if TYPE_CHECKING:
     from tidelog.client.building.catalog import Catalog
@@ -62,6 +59,11 @@ def unhandled_queues(
 
 async def check_in_tables(queues: Collection[UnhandledQueue], name: str | None, postgres: str) -> None:
     """Raise `DefinitionError` if the tables prove that a limit of the application `name` would not apply."""
+    # Declaring an application must not import the tables.
+    from tidelog_projections.projection import Projection
+    from tidelog_projections.read.queues import loads
+    from tidelog_projections.tables.job_types import job_types
+
     # An application without a name may be this one, before it got its name.
     ours = {actor_of(name), actor_of(None)}
     evidence: list[tuple[UnhandledQueue, list[Limits]]] = []

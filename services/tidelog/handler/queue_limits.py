@@ -6,7 +6,6 @@ from difflib import get_close_matches
 from typing import Final
 
 from tidelog.handler.signature import DefinitionError
-from tidelog.settings import current_project
 from tidelog_events.fields import QUEUE, InvalidValue, read_fields
 from tidelog_events.identity import QueueName
 from tidelog_events.jsontext import Json
@@ -58,6 +57,8 @@ class LimitRegistry:
             DefinitionError: as for `add`.
             SettingsError: the project's setting has the wrong form.
         """
+        from tidelog.settings import current_project  # declaring an application must not import them
+
         merged = LimitRegistry()
         merged._limits.update(self._limits)
         if (project := current_project()) is not None:

@@ -3,14 +3,16 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from hashlib import blake2b
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
-from tidelog.values.codec import ValueCodec
-from tidelog.values.rows import is_guarded
+from tidelog.values.guards import is_guarded
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import JobTransition, Transition
 from tidelog_events.wire import plain
+
+if TYPE_CHECKING:
+    from tidelog.values.codec import ValueCodec
 
 FindJob: TypeAlias = Callable[[], Coroutine[None, None, JobRecord | None]]
 """Finds the job of the event. It must run on the event loop of the observer's connection to the log."""

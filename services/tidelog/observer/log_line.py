@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tidelog.observer.context import ObserverContext
-from tidelog.values.rows import unguarded
+from tidelog.values.guards import unguarded
 from tidelog_events.bounds import MAX_STEP_BYTES
 from tidelog_events.instants import format_instant
 from tidelog_events.wire import to_wire

@@ -22,7 +22,7 @@ import httpx
 
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, DeliveryRefused
-from tidelog.values.rows import unguarded
+from tidelog.values.guards import unguarded
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import encode, to_wire

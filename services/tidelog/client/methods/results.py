@@ -34,7 +34,8 @@ from tidelog.client.sending.many import submit_one
 from tidelog.client.watching import EndWatch
 from tidelog.log.port import LogError
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
-from tidelog.values.rows import JobResult, guarded, raise_error
+from tidelog.values.guards import guarded, raise_error
+from tidelog.values.rows import JobResult
 from tidelog_events.causes import is_replaced
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, queue_of

@@ -34,8 +34,8 @@ from tidelog.values.cipher import STORE_SECONDS, place_of_step
 from tidelog.values.codec import ValueCodec
 from tidelog.values.envelope import KEY_BYTES, Envelope, Key, Place, without_encryption
 from tidelog.values.errors import StoreUnavailable
+from tidelog.values.guards import attempt_refusal, raise_error
 from tidelog.values.reference import MAX_REFERENCE_BYTES, REFERENCE_START, Reference, needs_store
-from tidelog.values.rows import attempt_refusal, raise_error
 from tidelog_events.commands import Success
 from tidelog_events.jsontext import NULL, JsonBytes, dumps
 from tidelog_events.replies import Grant
