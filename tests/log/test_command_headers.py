@@ -63,8 +63,18 @@ def test_only_an_engine_that_reads_the_header_sees_the_new_fields(old, new):
                 ]
             },
         ),
+        (
+            report("w", success("q/a", waited=1), success("q/b"), success("q/c", follow_ups=[CHILD])),
+            {
+                "outcomes": [
+                    success("q/a", waited=1, worked=0.012345),
+                    success("q/b"),
+                    success("q/c", follow_ups=[UNVALIDATED], worked=0),
+                ]
+            },
+        ),
     ],
-    ids=["wait_ends", "call", "step", "follow-ups and next calls"],
+    ids=["wait_ends", "call", "step", "follow-ups and next calls", "worked"],
 )
 def test_an_engine_of_0_12_0_gets_no_field_that_it_would_refuse(known, new):
     def as_read(*names):

@@ -122,7 +122,7 @@ async def events() -> list[Transition]:
 
     app.schedule("images/nightly", "0 3 * * *", "resize", tags=["vip"])
     async with Harness(app) as h:
-        await h.enqueue(invoice.job(), tags=[{"tenant": "acme"}])
+        await h.enqueue(invoice.job(), tags=[{"tenant": "acme"}], concurrency_key="acme")
         await h.advance(1)
         await h.pause("billing")
         await h.trigger_schedule("images/nightly")
@@ -136,6 +136,8 @@ async def events() -> list[Transition]:
         ({"states": ["Leased", "Succeeded"]}, "leased leased succeeded"),
         ({"states": ["Scheduled"], "wire_names": ["invoice"]}, "enqueued retry_scheduled"),
         ({"queue": "images"}, "enqueued"),
+        ({"concurrency_keys": ["acme", "zenith"]}, "enqueued leased retry_scheduled leased succeeded"),
+        ({"concurrency_keys": ["zenith"]}, ""),
         ({"types": ["queue_paused", "leased"], "queues": ["billing"]}, "leased leased queue_paused"),
         ({"types": ["queue_paused"], "states": ["Leased"]}, ""),
         ({"tags": ["tried", {"tenant": "acme"}]}, "retry_scheduled leased succeeded"),

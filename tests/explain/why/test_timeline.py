@@ -3,13 +3,17 @@
 import asyncio
 
 import pytest
+from tests.core import playing
 from tests.core.rated_queue import RatedQueue
 from tests.explain.why.story import QUEUE, START, Story
 
 from tidelog import App, Debounce, Retry, Snooze
+from tidelog.core.installation import Installation
 from tidelog.explain.why import TimeKind, asking
 from tidelog.explain.why.accounting import Span, account
 from tidelog.testing import Harness
+from tidelog_events.instants import SECOND, Instant, format_instant
+from tidelog_events.transitions import Transition
 from tidelog_projections.read.queue_past import QueuePast
 from tidelog_projections.tables.fold import QueueRow
 
@@ -40,6 +44,52 @@ def test_a_wait_for_a_full_window_is_one_for_the_rate(name):
         span.add(event)
     timeline = account(span, QueuePast(0, QueueRow(queue="q", partition=0)), queue.now)
     assert [(part.kind, part.microseconds) for part in timeline.before] == [(name, 61_000_000)]
+
+
+def timeline_of_b(*script):
+    """The time of the job `q/b` before its start. A line has its arrival, its decision and its command."""
+    core, events = Installation(now=START), []
+    for arrived, decided, command in script:
+        events += core.pass_time(Instant(START + round(decided * SECOND)))
+        arrived_at = Instant(START + round(arrived * SECOND)) if arrived < decided else None
+        events += core.read(command, (len(events),), arrived_at=arrived_at)
+    span = Span(core.job("q/b"))
+    for event in events:
+        if isinstance(event, Transition):
+            span.add(event)
+    timeline = account(span, QueuePast(START, QueueRow(queue="q", partition=0)), core.now)
+    return {part.kind: part.microseconds / SECOND for part in timeline.before}
+
+
+CLAIM = playing.claim("q", "w", lease_seconds=600)
+ONE_FOR_EACH_KEY = (
+    (0, 0, {"type": "set_key_limit", "queue": "q", "limit": 1}),
+    (0, 0, playing.enqueue("q/a", concurrency_key="calm")),
+    (0, 0, CLAIM),
+)
+
+
+def test_a_flood_is_blamed_on_the_engine_and_not_on_the_limit_of_the_key():
+    assert timeline_of_b(
+        *ONE_FOR_EACH_KEY,
+        (1, 20, playing.enqueue("q/b", concurrency_key="calm")),
+        (25, 100, playing.report("w", playing.success("q/a"))),
+        (100, 150, CLAIM),
+    ) == {"engine_behind": 144, "key_limit": 5}
+
+
+def test_a_small_lag_of_other_jobs_does_not_hide_a_limit():
+    assert timeline_of_b(
+        *ONE_FOR_EACH_KEY,
+        (0, 0, playing.enqueue("q/b", concurrency_key="calm")),
+        (9.5, 10, playing.report("w", playing.success("q/a"))),
+        (10, 10, CLAIM),
+    ) == {"key_limit": 10}
+
+
+def test_a_lag_that_ends_before_the_due_time_makes_no_job_late():
+    delayed = playing.enqueue("q/b", due_time=format_instant(START + 60 * SECOND))
+    assert timeline_of_b((0, 20, delayed), (60, 60, CLAIM)) == {"delayed": 40}
 
 
 async def test_rates_under_a_backlog_and_gaps(session, monkeypatch):

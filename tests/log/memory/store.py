@@ -93,7 +93,9 @@ class _Partition:
         return self.open[0] if self.open and isolation is Isolation.COMMITTED else self.end
 
     def append(self, new: NewRecord, now: float) -> None:
-        record = Record(self.spec.name, self.index, self.end, new.key, new.value, new.headers)
+        record = Record(
+            self.spec.name, self.index, self.end, new.key, new.value, new.headers, None, round(now * 1_000)
+        )
         self.entries.append(_Entry(self.end, record, now))
         self.end += 1
 

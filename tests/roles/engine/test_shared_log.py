@@ -50,7 +50,10 @@ class Broker(MemoryStore):
             await house.append(*(NewRecord(topic, 0, record.key, record.value) for record in kept))
 
     def take(self, *arguments):
-        return [record._replace(written_at=self.written_at) for record in super().take(*arguments)]
+        return [
+            record._replace(written_at=self.written_at, appended_at=None)
+            for record in super().take(*arguments)
+        ]
 
     async def connect(self):
         return SharedLog(self)
