@@ -79,7 +79,7 @@ def test_the_page_of_a_queue_lists_keys_and_changes_one(site: Site, tab: Page) -
     site.run("enqueue", "w", "--queue", "page-keys", "--concurrency-key", KEY)
     site.run("queues")  # waits for the tables
     tab.goto("/queues/page-keys")
-    tab.get_by_role("link", name=KEY).click()
+    tab.get_by_role("link", name=KEY, exact=True).click()
     card, row = tab.locator(".key-controls"), tab.locator("[data-rows=keys] tbody tr")
 
     def send(label: str, text: str) -> str:
