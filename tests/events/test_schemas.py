@@ -55,7 +55,9 @@ def test_events_match(name: str) -> None:
     }
     optional |= {"unique_key", "cancel_at_deadline", "replaces", "replaces_half_done", "undo", "keep_key"}
     optional |= {"extra", "unstarted", "keeps_tokens", "debounce_until"}
-    optional |= {"job_type"}
+    optional |= {"job_type", "arrived_at", "enqueued_at", "enqueue_sequence", "wait_seconds", "work_seconds"}
+    if "job_id" in event:
+        optional.add("concurrency_key")
     if event["type"] == "worker_joined":
         optional |= {"application", "digest", "slots"}
     elif event["type"] == "steps_dropped":

@@ -1,4 +1,4 @@
-"""A supervisor sends a worker's commands without headers, so they must lack the fields that are new."""
+"""The commands that a supervisor sends for a worker have their new fields only in headers."""
 
 import subprocess
 import sys
@@ -45,14 +45,19 @@ def test_the_repeat_of_a_claim_asks_for_no_extra_jobs():
     assert parse_command(read_object(repeat)) == command_of(plain)
 
 
-def test_the_report_of_a_hanging_extra_job_does_not_say_how_long_it_waited():
+def test_the_report_of_a_hanging_extra_job_has_its_times_in_headers():
     done = subprocess.run(
         [sys.executable, "-c", HANGING_WORKER],
-        input=orjson.dumps(report("w", failure("q/a", waited=0.01))),
+        input=orjson.dumps(report("w", failure("q/a", waited=0.01, worked=2.5))),
         capture_output=True,
         timeout=BOUND,
         check=False,
     )
 
     assert (done.returncode, done.stderr) == (EXIT_RETIRED, b"")
-    assert msgpack.decode(done.stdout) == [["q", encode_command(command_of(report("w", failure("q/a")))), []]]
+    [(queue, value, headers)] = msgpack.decode(done.stdout)
+    assert (queue, value) == ("q", encode_command(command_of(report("w", failure("q/a")))))
+    assert dict(headers) == {
+        "new-fields": b'{"outcomes":[{"waited":0.01}]}',
+        "new-fields-13": b'{"worked":[2.5]}',
+    }
