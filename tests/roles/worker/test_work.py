@@ -10,9 +10,9 @@ from tests.one_process import OneProcess, template_dsn  # noqa: F401
 from tests.providers.waiting import until
 
 from tidelog import App, JobContext, Retry, Snooze, StrictContext
-from tidelog.client.work_meter import WorkMeter
 from tidelog.testing import SyncHarness, WorkerSettings
 from tidelog.util.clock import wall_clock
+from tidelog.util.work_meter import WorkMeter
 
 WORK = 0.05
 OUTAGE = 0.5

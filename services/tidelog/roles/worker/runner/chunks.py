@@ -18,7 +18,6 @@ from itertools import chain
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from tidelog.client.work_meter import WorkMeter
 from tidelog.handler.chunks import Chunking
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
@@ -30,6 +29,7 @@ from tidelog.roles.worker.runner.chunk_search import PARTS, Search, Trial, waiti
 from tidelog.roles.worker.runner.execution import HandlerExecutor, HandlerRun
 from tidelog.util.formatting import escape, plural
 from tidelog.util.threads import CallQueue
+from tidelog.util.work_meter import WorkMeter
 from tidelog_events.instants import SECOND
 
 if TYPE_CHECKING:

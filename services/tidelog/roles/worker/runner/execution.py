@@ -8,7 +8,6 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from tidelog.client.work_meter import WorkMeter
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
@@ -19,6 +18,7 @@ from tidelog.roles.worker.stalls import THREAD_PREFIX
 from tidelog.util.clock import wall_clock
 from tidelog.util.redaction import Redact
 from tidelog.util.threads import DaemonThreads, Work
+from tidelog.util.work_meter import WorkMeter
 from tidelog_events.bounds import MAX_TEXT_BYTES
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes

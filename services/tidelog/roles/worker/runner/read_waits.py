@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 from tidelog.client.read_scope import ReadScope
 
 if TYPE_CHECKING:
-    from tidelog.client.work_meter import WorkMeter
     from tidelog.roles.worker.runner.execution import HandlerRun
+    from tidelog.util.work_meter import WorkMeter
 
 
 class AttemptReads(ReadScope):
