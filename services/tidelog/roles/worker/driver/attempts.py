@@ -573,8 +573,8 @@ def _complete(outcome: Outcome, lease: HeldLease) -> None:
     if lease.waited:
         outcome.waited = from_seconds(lease.waited)
     if outcome.worked is None:
-        meter = None if lease.began is None else lease.began.meter
-        outcome.worked = from_seconds(0 if meter is None else meter.seconds())
+        read_work = None if lease.began is None else lease.began.read_work
+        outcome.worked = from_seconds(0 if read_work is None else read_work())
     if lease.read_cursor is not None:
         outcomes.add_cursor(outcome, lease.read_cursor())
 
