@@ -51,6 +51,14 @@ NOT_ENCRYPTED: Final = (
 )
 
 
+def outlasts_erasure(job_id: str) -> str:
+    """Why the plain payload of a signal is refused for this job, and what to do."""
+    return (
+        f"payload would stay readable after the data key of {job_id} is erased. Send it through a client "
+        "that has the application's keys, or start the monitor or the command with --app"
+    )
+
+
 def named_queue(command: TypedCommand) -> QueueName | None:
     """The queue that the sender has chosen, if any."""
     if isinstance(command, PutSchedule):

@@ -11,12 +11,11 @@ from tidelog.client.invalid import InvalidCommand
 from tidelog.client.reading import ReadModel, Reads
 from tidelog.client.sending.encoding import check_plain_jobs
 from tidelog.client.sending.key_choice import KeyChooser, KeyRequest, key_at_hand
+from tidelog.client.sending.key_lookup import keys_in_tables
 from tidelog.encryption import Encryption
 from tidelog.values.cipher import STORE_SECONDS
-from tidelog.values.envelope import Envelope
 from tidelog_events.commands import DescribeDataKeys
-from tidelog_events.identity import NO_SEQUENCE, Partition
-from tidelog_events.replies import DataKeysReply, JobDataKey, Result
+from tidelog_events.replies import DataKeysReply
 
 _PAUSES: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 1.0, 2.0)
 """Between the lookups of a batch that the tables do not have yet, in seconds."""
@@ -66,21 +65,8 @@ def _encrypted_by_client(encryption: Encryption, job: NewJob, starter: Starter |
 async def _keys_in_tables(
     reads: Reads[ReadModel], question: DescribeDataKeys, timeout: float
 ) -> DataKeysReply:
-    """Answer in place of an engine. A job never changes its key, so the tables may lag."""
-    model, found = await reads.showing(Writes.NONE, None, timeout), []
-    for job_id in question.job_ids:
-        if (job := await model.job(job_id)) is not None:
-            envelope = Envelope.of_payload(job.payload)
-            key, name = (None, None) if envelope is None else (envelope.key, envelope.data_key)
-            found.append(JobDataKey(job_id=job_id, key=key, data_key=name))
-    return DataKeysReply(
-        command_id=None,
-        type=question.TYPE,
-        result=Result.OK,
-        partition=Partition(0),
-        sequence=NO_SEQUENCE,
-        jobs=tuple(found),
-    )
+    tables = await reads.showing(Writes.NONE, None, timeout)
+    return await keys_in_tables(tables.job, question)
 
 
 def _unknown_batch(batch_id: str) -> InvalidCommand:

@@ -42,6 +42,15 @@ async def test_so_is_one_whose_parent_is_unknown_to_another_partition(wide_house
     }
 
 
+async def test_a_plain_signal_for_a_job_with_a_data_key_loses_its_payload(house: House) -> None:
+    envelope = {"$encrypted": 1, "key": "5d1c", "data_key": "ann", "data": "AA=="}
+    signal = {"type": "signal_job", "job_id": "mail/a", "name": "passport", "payload": "C01X"}
+    async with house.running():
+        await house.send({**ENQUEUE, "job_id": "mail/a", "payload": envelope}, {**signal, "reply_to": None})
+        (rejected,) = await house.until_rejects(1)
+    assert orjson.loads(rejected.value) == {"type": "signal_job", "job_id": "mail/a", "name": "passport"}
+
+
 async def follow_up_elsewhere(house: House, holder: dict, follow_up: dict) -> None:
     """Let `q/a` succeed with a follow-up whose id another partition has given to `holder`."""
     assert partition_of("q", 4) != partition_of("shop", 4)

@@ -11,9 +11,9 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from tests.cli.running import Installation
 from tests.values.encryption import contract
-from tests.values.encryption.test_erasure import ERASED, KEPT, KEY, data_keys, dump_of, records_of
+from tests.values.encryption.test_erasure import CONTROL, ERASED, KEPT, KEY, data_keys, dump_of, records_of
 
-from tidelog import App, ReplyTimeout, Settings, Signal, outbox
+from tidelog import App, InvalidCommand, ReplyTimeout, Settings, Signal, outbox
 from tidelog.cli.admin import initialise
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.port import LogUnavailable
@@ -89,6 +89,8 @@ def test_nothing_of_an_erased_user_can_be_decrypted(tmp_path, postgres_dsn, monk
 
         verify = client.enqueue("verify", text, data_key="ann")
         other.signal_job(verify, "python", ERASED * 10_000)
+        with closing(App(settings).sync_client()) as plain, pytest.raises(InvalidCommand, match="readable"):
+            plain.signal_job(verify, "large", ERASED * 10_000)
         post(f"jobs/{verify}/signal", name="http", payload=ERASED)
         assert "would stay readable" in run("signal-job", verify, "shell", "--payload", quoted).stderr
         assert run("signal-job", verify, "shell", "--payload", quoted, *with_keys).exit_code == 0
@@ -134,3 +136,28 @@ async def test_without_an_engine_a_payload_is_written_only_if_its_key_is_certain
 
     records = await records_of(settings)
     assert (b"unknown-key" in records, b"no-key" in records) == (False, True)
+
+
+def test_an_outage_holds_back_neither_what_a_known_job_receives_nor_a_plain_signal(tmp_path, postgres_dsn):
+    (tmp_path / "passports.py").write_text(SHOP, encoding="utf-8")
+    given = {"log": postgres_dsn, "postgres": postgres_dsn, "partitions": "1"}
+    installation, settings = Installation(tmp_path).having(**given), Settings(**given)
+
+    def new_client():
+        return closing(App(settings, encryption=Encryption(Keys({"k": KEY}))).sync_client())
+
+    with installation.start("up", "passports:app", "--port", "0") as process, new_client() as client:
+        process.expect("Dashboard: ")
+        job_id = client.enqueue("mail", {"text": ""}, batch=True, data_key="ann")
+        assert client.get(job_id) is not None
+
+    with new_client() as client:
+        with pytest.raises(ReplyTimeout):
+            client.signal_job(job_id, "passport", ERASED, timeout=1.5)
+        client.send("mail", {"text": ERASED[::-1]}, member_of=job_id, timeout=1.5)
+    installation.run("signal", "paid", "--payload", f'"{CONTROL}"', "--timeout", "0.3")
+
+    records = asyncio.run(records_of(settings))
+    of_ann = opened(records, asyncio.run(data_keys(postgres_dsn))[0].values())
+    assert (ERASED.encode() in of_ann, ERASED[::-1].encode() in of_ann) == (True, True)
+    assert CONTROL.encode() in records

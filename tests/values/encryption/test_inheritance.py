@@ -288,6 +288,21 @@ async def test_a_signal_to_a_job_gets_its_key():
         assert [await h.client.result(job.job_id) for job in h.jobs()] == ["C01X"] * 3
 
 
+async def test_a_client_without_encryption_cannot_give_a_job_with_a_data_key_a_payload():
+    plain = App()
+    async with Harness(shop(), plain) as h, plain.client() as client:
+        job_id = await h.enqueue("verify", signal=Signal("go"), data_key="ann")
+
+        with pytest.raises(InvalidCommand, match="would stay readable"):
+            await client.signal_job(job_id, "passport", "C01X")
+        with pytest.raises(InvalidCommand, match="would stay readable"):
+            await client.signal("go", "C01X")
+
+        assert await client.signal("go") == 1
+        assert [event.payload for event in events_of(h, "signalled")] == [b"null"]
+        assert events_of(h, "job_signalled") == []
+
+
 async def test_no_payload_is_written_for_a_job_that_is_missing_or_erased():
     async with Harness(shop()) as h:
         erased = await h.enqueue("verify", data_key="ann")

@@ -45,6 +45,7 @@ class SignalMethods(ClientBase):
 
         Raises:
             InvalidCommand: an argument is malformed, or the payload is too large.
+                Or a job has a data key, and this client has no encryption.
         """
         timeout = in_seconds(timeout)
         command = check_command(SendSignal, actor=actor, queue=check_queue(queue), key=key)
@@ -86,7 +87,7 @@ class SignalMethods(ClientBase):
             succeeded, is cancelled, or does not exist, or if its data key is erased.
 
         Raises:
-            InvalidCommand: an argument is malformed.
+            InvalidCommand: an argument is malformed, or the job has a data key and this client no encryption.
             PayloadTooLarge: the payload is too large, or the job has no room for another step.
         """
         from tidelog.values.typed.hints import UnfitValue, value_type  # pydantic takes long to import

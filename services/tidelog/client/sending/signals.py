@@ -4,7 +4,7 @@ The engine names these keys before the payload is written, since the log would k
 """
 
 from collections import defaultdict
-from typing import TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,17 +15,23 @@ from tidelog.client.invalid import InvalidCommand, NeedsEncryption, PayloadTooLa
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.encoding import stored_command
 from tidelog.client.sending.key_choice import KeyChooser, KeyRequest
+from tidelog.log.port import LogUnavailable
 from tidelog.values.codec import ValueCodec
 from tidelog.values.envelope import DataKeyErased, Envelope, Key
+from tidelog.values.reference import MAX_SHARED_BYTES, needs_store
 from tidelog_events.bounds import MAX_SIGNAL_BYTES, MAX_STEP_BYTES
 from tidelog_events.causes import data_key_erased
 from tidelog_events.commands import DescribeDataKeys, SendSignal, SignalJob
+from tidelog_events.completion import outlasts_erasure
 from tidelog_events.identity import JobId
 from tidelog_events.jsontext import NULL
 from tidelog_events.replies import DataKeysReply, JobDataKey, Reply, Result, SignalReply, StepReply
 
 AnySignal: TypeAlias = SendSignal | SignalJob
 SignalT = TypeVar("SignalT", SendSignal, SignalJob)
+
+_CHECK_SECONDS: Final = 2.0
+"""How long a sender without keys tries to learn whether a job has a data key."""
 
 
 class SignalSender:
@@ -50,11 +56,16 @@ class SignalSender:
         """Send a signal, and return the reply, even if it is a rejection.
 
         Raises:
-            InvalidCommand: a job has a data key, and the codec has no keys.
-            LogUnavailable: no engine has named the data keys. Nothing was sent.
+            InvalidCommand: the codec has no keys, and a lookup has shown that a job has a data key.
+            LogUnavailable: the data keys are unknown, because no engine answers. Nothing was sent.
         """
         key = self._default_key if data_key is None or data_key is False else await self._named_key(data_key)
-        found = await self._receivers(command) if data_key is None else None
+        found = None
+        if data_key is None and command.payload != NULL and not Envelope.parse(command.payload):
+            if self._codec.key is not None:
+                found = await self._receivers(command, self._timeout)
+            elif self._dispatcher.is_front or self._may_be_stored(command):
+                await self._refuse_if_exposed(command)
         if isinstance(command, SignalJob):
             return await self._to_job(command, key, found)
         if found is None:
@@ -69,18 +80,31 @@ class SignalSender:
         [key] = await chooser.choose([request], current_starter(self._dispatcher.starter), self._timeout)
         return key
 
-    async def _receivers(self, command: AnySignal) -> DataKeysReply | None:
-        """None if the keys of the jobs do not matter, or if the engine is too old to tell."""
-        if command.payload == NULL or Envelope.parse(command.payload):
-            return None
-        if self._codec.key is None and not self._dispatcher.is_front:
-            return None
+    def _may_be_stored(self, command: AnySignal) -> bool:
+        """An engine cannot tell whether the reference to a large signal stands for a plain one."""
+        return self._codec.large is not None and needs_store(command.payload, MAX_SHARED_BYTES)
+
+    async def _refuse_if_exposed(self, command: AnySignal) -> None:
+        """Raise before a plain payload is written for a job with a data key.
+
+        Most senders without keys serve jobs without encryption, so an outage does not hold a signal back.
+        """
+        try:
+            found = await self._receivers(command, min(self._timeout, _CHECK_SECONDS))
+        except LogUnavailable:
+            return
+        for job in found.jobs if found else ():
+            if job.data_key is not None:
+                raise InvalidCommand("payload", outlasts_erasure(job.job_id))
+
+    async def _receivers(self, command: AnySignal, timeout: float) -> DataKeysReply | None:
+        """None if the engine is too old to tell."""
         [queue] = command.routing_keys()
         if isinstance(command, SignalJob):
             question = DescribeDataKeys(queue=queue, job_ids=(command.job_id,))
         else:
             question = DescribeDataKeys(queue=queue, signal=command.key, job_ids=command.job_ids)
-        return await self._dispatcher.data_keys(question, self._timeout)
+        return await self._dispatcher.data_keys(question, timeout)
 
     async def _to_job(self, command: SignalJob, key: Key | None, found: DataKeysReply | None) -> Reply:
         if found is not None:
@@ -136,17 +160,11 @@ class SignalSender:
         for (key_id, name), job_ids in by_name.items():
             if key_id is None or name is None:
                 groups[self._default_key] = job_ids
-            elif (key := await self._data_key(job_ids[0], key_id, name)) is not None:
+            elif (key := await self._data_key(key_id, name)) is not None:
                 groups[key] = job_ids
         return groups
 
-    async def _data_key(self, job_id: JobId, key_id: str, name: str) -> Key | None:
-        if self._codec.key is None:
-            raise InvalidCommand(
-                "payload",
-                f"payload would stay readable after the data key of {job_id} is erased. Start the monitor or "
-                "the command with --app, so that it has the application's keys",
-            )
+    async def _data_key(self, key_id: str, name: str) -> Key | None:
         try:
             return await self._codec.key_of(Envelope.naming(key_id, name))
         except DataKeyErased:

@@ -5,6 +5,7 @@ from operator import attrgetter
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules
+from tidelog.core.plain_signals import exposed_job, refuse_plain_signal
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.steps import time_out_signals
 from tidelog.core.state.cold import AnyJob
@@ -28,6 +29,9 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, SignalReply, message=message)
         return
     jobs = waiting_for_signal(decision.state, command.queue, command.key, command.job_ids)
+    if (exposed := exposed_job(command, map(decision.state.jobs.peek, jobs[:_MAX_REACHED]))) is not None:
+        refuse_plain_signal(decision, command, exposed)
+        return
     count = 0
     while count < min(len(jobs), _MAX_REACHED) and not decision.is_full:
         job = decision.take(jobs[count].job_id)

@@ -14,6 +14,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
+from tidelog.core.plain_signals import exposed_job, refuse_plain_signal
 from tidelog.core.rules.lease import leased_job
 from tidelog.core.state.entities import Job
 from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
@@ -143,6 +144,8 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
         decision.reply(command, Result.NOT_WAITING, StepReply)
     elif stored is not None:
         decision.reply(command, Result.DUPLICATE, StepReply)
+    elif exposed_job(command, [job]) is not None:
+        refuse_plain_signal(decision, command, job)
     elif (message := journal.exceeded_bound({name: command.payload})) is not None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
