@@ -5,6 +5,7 @@ import logging
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from json import loads
 from random import Random
 
 import pytest
@@ -18,7 +19,19 @@ QUEUES = ("mail", "billing", "reports")
 LATER = 3 * 3_600
 ACTOR = "the-remover"
 STARTS = ("follow-up", "call", "enqueue", "dependent")
-ACTIONS = (*STARTS, *STARTS, "undo", "undo", "undo", "sleep", "busy", "stubborn", "fail", "retry", "schedule")
+ACTIONS = (
+    *STARTS,
+    *STARTS,
+    "undo",
+    "sleep",
+    "busy",
+    "stubborn",
+    "stubborn",
+    "fail",
+    "fail",
+    "retry",
+    "schedule",
+)
 
 
 class Killed(BaseException):
@@ -28,8 +41,8 @@ class Killed(BaseException):
 def tree(random, name, depth=0):
     """What a job does. The name begins with its tenant, and ends with "!" if the job has a shared key."""
     actions = []
-    for number in range(random.randint(0, 4)):
-        kind = random.choice(ACTIONS)
+    for number in range(random.randint(0, 5)):
+        kind = "undo" if number == 0 and random.random() < 0.5 else random.choice(ACTIONS)
         action = {"kind": kind, "name": f"{name}.{number}", "seconds": random.choice([0, 4, 20, LATER])}
         action["queue"] = random.choice(QUEUES)
         action["key"] = random.choice(["own", "own", "none", "shared"])
@@ -57,7 +70,7 @@ class Shop:
         self.undos = {}
         self.undone = set()
         self.work = self.app.job("work", retry=Retry(max_attempts=2, delays=[LATER]))(self._work)
-        self.undo = self.app.job("undo", retry=Retry(max_attempts=3, delays=[2]))(self._undo)
+        self.undo = self.app.job("undo", queue="billing", retry=Retry(max_attempts=3, delays=[2]))(self._undo)
 
     async def _work(self, ctx: StrictContext, name: str, actions: list[dict]) -> None:
         self.started.append((name, ctx.concurrency_key))
@@ -72,6 +85,8 @@ class Shop:
         if key is None:
             key = ctx.concurrency_key if action["key"] == "own" and ctx.concurrency_key else False
         queue = action["queue"]
+        if kind == "dependent":
+            queue = self._queue_for_dependent(ctx.job_id, queue)
         options = {"queue": queue, "concurrency_key": key}
         if kind == "follow-up":
             ctx.follow_up(job, delay=seconds, **options)
@@ -87,7 +102,7 @@ class Shop:
                 Schedule(f"default/{name}", "0 */2 * * *", leaf, concurrency_key=key)
             )
         elif kind == "undo":
-            await ctx.on_cancel(name, self.undo.job(name, seconds), queue=action["queue"])
+            await ctx.on_cancel(name, self.undo.job(name, seconds))
             self.undos[name] = ctx.job_id
         elif kind == "sleep":
             await ctx.sleep(name, seconds)
@@ -118,13 +133,13 @@ class Shop:
             tick = self.work.job(f"{tenant}.tick", [])
             await h.put_schedule(Schedule(f"default/{tenant}", "0 * * * *", tick, concurrency_key=tenant))
             earlier = []
-            for number in range(6):
+            for number in range(12 if tenant == "acme" else 3):
                 earlier.append(await self._enqueue_root(h, random, f"{tenant}.{number}", earlier))
 
     async def _enqueue_root(self, h, random, name, earlier):
         job = self.work.job(**tree(random, name))
         options = {"key": name, "queue": random.choice(QUEUES), "concurrency_key": tenant_of(name)}
-        kind = random.choice(["plain", "plain", "dependent", "line", "batch"])
+        kind = random.choice(["plain", "plain", "plain", "dependent", "line", "batch"])
         if kind == "batch":
             async with h.batch(job, mode="OnAnyTerminal", **options) as batch:
                 for number in range(2):
@@ -134,11 +149,14 @@ class Shop:
         if kind == "dependent" and earlier:
             parent = random.choice(earlier)
             options |= {"parents": [parent], "mode": random.choice(["OnSuccess", "OnAnyTerminal"])}
-            if self.message_delay:  # a harness would not wait for the reply of another partition
-                options["queue"] = parent.partition("/")[0]
+            options["queue"] = self._queue_for_dependent(parent, options["queue"])
         elif kind == "line":
             options |= {"queue": "mail", "order_key": tenant_of(name)}
         return await h.enqueue(job, **options)
+
+    def _queue_for_dependent(self, parent, wanted):
+        """An enqueue on a harness does not wait for the delayed reply of its parent's partition."""
+        return parent.partition("/")[0] if self.message_delay else wanted
 
     def harness(self, random):
         worker = WorkerSettings(queues=(*QUEUES, "default"), concurrency=200)
@@ -188,7 +206,7 @@ async def test_one_tenant_is_removed_and_the_others_notice_nothing(seed, monkeyp
     async with shop.harness(random) as h:
         end = h.now + timedelta(seconds=2 * LATER + 1_800)
         await shop.fill(h, random)
-        await h.advance(random.choice([0, 2, 10, 30, 100]))
+        await h.advance(random.choice([0, 2, 10, 10, 25, 45]))
         if random.random() < 0.3:
             await h.pause_key(random.choice(["*", "mail"]), "acme", actor="billing")
         suspended_at = []
@@ -201,8 +219,10 @@ async def test_one_tenant_is_removed_and_the_others_notice_nothing(seed, monkeyp
         removed_at = len(shop.started)
 
         left = [job for job in h.jobs() if tenant_of(job.payload_value["name"]) == "acme"]
-        assert {job.concurrency_key for job in left} <= {"shared"}
-        assert {job.job_id for job in left} == set(result.other_keys)
+        enqueues = [event for event in h.transitions() if event.TYPE == "enqueued"]
+        shared = [event for event in enqueues if event.concurrency_key == "shared"]
+        started = {event.job_id for event in shared if tenant_of(loads(event.payload)["name"]) == "acme"}
+        assert {job.job_id for job in left} == started == set(result.other_keys)
         assert [each for each in h.schedules() if tenant_of(each.payload_value["name"]) == "acme"] == []
         assert not (await h.remove_tenant("acme", dry_run=True)).found
 
@@ -211,6 +231,8 @@ async def test_one_tenant_is_removed_and_the_others_notice_nothing(seed, monkeyp
         assert {name for name in owed if tenant_of(name) == "acme"} <= shop.undone
 
         await h.advance(end - h.now)
+        errors = {event.error.partition(":")[0] for event in h.transitions() if getattr(event, "error", None)}
+        assert errors <= {"ConnectionError", "tidelog.GiveUp", "tidelog.CallFailed"}
     assert [name for name, key in shop.started[suspended_at[0] :] if key == "acme"] == []
     assert [name for name, key in shop.started[removed_at:] if tenant_of(name) == "acme" and not key] == []
     assert shop.finished_by_others() == await outcome_without_removal(seed)
