@@ -101,7 +101,11 @@ class Shop:
             await ctx.client.put_schedule(
                 Schedule(f"default/{name}", "0 */2 * * *", leaf, concurrency_key=key)
             )
-        elif kind == "undo":
+        else:
+            await self._act_alone(ctx, kind, name, seconds)
+
+    async def _act_alone(self, ctx, kind, name, seconds):
+        if kind == "undo":
             await ctx.on_cancel(name, self.undo.job(name, seconds))
             self.undos[name] = ctx.job_id
         elif kind == "sleep":
@@ -198,6 +202,7 @@ async def outcome_without_removal(seed):
     return shop.finished_by_others()
 
 
+@pytest.mark.early
 @pytest.mark.parametrize("seed", range(10))
 async def test_one_tenant_is_removed_and_the_others_notice_nothing(seed, monkeypatch, caplog):
     caplog.set_level(logging.CRITICAL, "tidelog")
