@@ -1,7 +1,7 @@
 """What usage costs and how fast it is read: `python -m bench.usage projector COMMIT`, and `… month`.
 
-`projector` lets this tree and a commit each project the events of its own core, at the same time and each
-with its own Postgres, so a busy machine slows down both. It counts CPU time.
+`projector` lets this tree and a commit each project the events of its own core, each with its own
+Postgres. They take turns, so a busy machine slows down both. It counts CPU time.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
+from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Annotated, Any
 
 import asyncpg
@@ -54,15 +54,29 @@ def projector(
     rounds: int = 3,
 ) -> None:
     """Compare the CPU time that a job costs the projector and Postgres."""
-    source = (ROOT / "bench/usage_projector.py").read_text()
-    program = f"{source}\nmain({jobs}, {keys}, {batch}, {rounds})"
-    with tree_of(commit) as earlier, ThreadPoolExecutor() as threads:
-        outputs = threads.map(lambda tree: run_in(tree, program), (earlier, ROOT))
-        before, now = (json.loads(output.splitlines()[-1]) for output in outputs)
+    with tree_of(commit) as earlier, NamedTemporaryFile() as turn, ThreadPoolExecutor() as threads:
+        arguments = turn.name, jobs, keys, batch, rounds
+        before, now = threads.map(lambda tree: _project_in(tree, arguments), (earlier, ROOT))
     for name in ("projector", "Postgres"):
         pairs = list(zip(before[name], now[name], strict=True))
         each = ", ".join(f"{1e6 * old / jobs:.1f} and {1e6 * new / jobs:.1f}" for old, new in pairs)
-        typer.echo(f"{name}: {median(new / old for old, new in pairs):.3f} times as much (µs a job: {each})")
+        best = min(now[name]) / min(before[name])
+        usual = median(new / old for old, new in pairs)
+        typer.echo(f"{name}: {best:.3f} times as much in the best rounds, {usual:.3f} in the median")
+        typer.echo(f"  microseconds for a job, before and now: {each}")
+
+
+def _project_in(tree: Path, arguments: tuple[object, ...]) -> Any:
+    """The CPU seconds of each round. This tree starts the server, so that both get the same version."""
+    source = (ROOT / "bench/usage_projector.py").read_text()
+    with TemporaryDirectory(prefix="tidelog-bench-") as folder, asyncio.Runner() as runner:
+        server = runner.run(EmbeddedPostgres.start(Path(folder)))
+        try:
+            postmaster = int(next(Path(folder).rglob("postmaster.pid")).read_text().split()[0])
+            output = run_in(tree, f"{source}\nmain{(server.dsn, postmaster, *arguments)!r}")
+        finally:
+            runner.run(server.stop())
+    return json.loads(output.splitlines()[-1])
 
 
 @cli.command()

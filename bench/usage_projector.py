@@ -1,12 +1,13 @@
 """The program that `bench/usage.py` runs in both trees. So it uses only what the last release has too."""
 
 import asyncio
+import fcntl
+import gc
 import json
 import os
 import sys
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import asyncpg
 from tests.projections.story import Story, records_of
@@ -18,40 +19,42 @@ from tidelog.roles.projector import Projector
 from tidelog.util.clock import wall_clock
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.jsontext import Json
-from tidelog_postgres.embedded import EmbeddedPostgres
 from tidelog_projections.projection import Projection
 
 _AT_ONCE = 10
 _TOPICS = Topics()
 
 
-def main(jobs: int, keys: int, batch: int, rounds: int) -> None:
-    """Write the CPU seconds of each round to the standard error, as JSON."""
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        seconds = asyncio.run(_measure(Path(folder), jobs, keys, batch, rounds))
+def main(dsn: str, postmaster: int, turn: str, jobs: int, keys: int, batch: int, rounds: int) -> None:
+    """Write the CPU seconds of each round to the standard error, as JSON. A round locks the file `turn`."""
+    seconds: dict[str, list[float]] = {"projector": [], "Postgres": []}
+    last = asyncio.run(_fill_log(dsn, jobs, keys))
+    gc.collect()
+    gc.freeze()  # as the command line does
+    for _ in range(rounds):
+        with Path(turn).open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            own, of_server = asyncio.run(_measure(dsn, postmaster, batch, last))
+        seconds["projector"].append(own)
+        seconds["Postgres"].append(of_server)
+        time.sleep(0.05)  # the other tree takes the lock
     sys.stderr.write(f"\n{json.dumps(seconds)}\n")
 
 
-async def _measure(folder: Path, jobs: int, keys: int, batch: int, rounds: int) -> dict[str, list[float]]:
-    seconds: dict[str, list[float]] = {"projector": [], "Postgres": []}
-    server = await EmbeddedPostgres.start(folder)
-    try:
-        postmaster = _postmaster(folder)
-        sql = await asyncpg.connect(server.dsn)
-        async with await open_log(server.dsn) as log:
-            await log.create_topics(_TOPICS.specs(1))
-            last = await _write_events(log, jobs, keys)
-            for _ in range(rounds):
-                await sql.execute("DROP SCHEMA IF EXISTS tidelog CASCADE")
-                async with await Projection.connect(server.dsn, migrate=True) as projection:
-                    own, of_server = time.process_time(), _cpu_seconds(postmaster)
-                    await _project(log, projection, batch, last)
-                    seconds["projector"].append(time.process_time() - own)
-                    seconds["Postgres"].append(_cpu_seconds(postmaster) - of_server)
-        await sql.close()
-    finally:
-        await server.stop()
-    return seconds
+async def _fill_log(dsn: str, jobs: int, keys: int) -> Sequence:
+    async with await open_log(dsn) as log:
+        await log.create_topics(_TOPICS.specs(1))
+        return await _write_events(log, jobs, keys)
+
+
+async def _measure(dsn: str, postmaster: int, batch: int, last: Sequence) -> tuple[float, float]:
+    sql = await asyncpg.connect(dsn)
+    await sql.execute("DROP SCHEMA IF EXISTS tidelog CASCADE")
+    await sql.close()
+    async with await open_log(dsn) as log, await Projection.connect(dsn, migrate=True) as projection:
+        of_server, own = _cpu_seconds(postmaster), time.process_time()
+        await _project(log, projection, batch, last)
+        return time.process_time() - own, _cpu_seconds(postmaster) - of_server
 
 
 async def _write_events(log: Log, jobs: int, keys: int) -> Sequence:
@@ -87,10 +90,6 @@ async def _project(log: Log, projection: Projection, batch: int, last: Sequence)
         await asyncio.sleep(0.5)
     stop.set()
     await running
-
-
-def _postmaster(folder: Path) -> int:
-    return int(next(folder.rglob("postmaster.pid")).read_text().split()[0])
 
 
 def _cpu_seconds(postmaster: int) -> float:

@@ -104,10 +104,16 @@ async def copy_columns(
     Otherwise they raise `UniqueViolationError`.
     """
     if arrays and len(arrays[0]) >= _MIN_COPIED and await connection.fetchval(_MAY_COPY, table):
+        # Most columns are null in most batches. None that can be null has a default.
+        filled = {
+            name: array
+            for (name, _), array in zip(columns, arrays, strict=True)
+            if array[0] is not None or array.count(None) < len(array)
+        }
         try:
             async with connection.transaction() if may_exist else nullcontext():  # a savepoint
                 await connection.copy_records_to_table(
-                    table, records=zip(*arrays, strict=True), columns=[name for name, _ in columns]
+                    table, records=zip(*filled.values(), strict=True), columns=list(filled)
                 )
         except UniqueViolationError:
             if not may_exist:

@@ -55,5 +55,12 @@ def test_a_takeover_of_waiting_jobs_is_timed_until_the_new_engine_replies() -> N
 
 @pytest.mark.long
 @pytest.mark.usefixtures("own_postgres")
+def test_usage_is_measured() -> None:
+    assert "Postgres: " in output_of("bench.usage", "projector", "HEAD", "--jobs=5000", "--rounds=1")
+    assert output_of("bench.usage", "month", "--tenants=5", "--rounds=1").count(": 5 rows") == 3
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("own_postgres")
 def test_the_connections_of_each_role_are_counted() -> None:
     assert output_of("bench.connections", "--jobs=100").count("monitor: ") == 2

@@ -222,7 +222,6 @@ class JobChange(Struct, gc=False):
             self.parents = ()
 
 
-_FAILURES: Final = (RetryScheduled, DeadLettered)
 _FAILED_STATES: Final = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 
@@ -468,7 +467,9 @@ def _detail(event: Transition, audit: AuditSpec) -> bytes | None:
 
 def fails_with_new_tag(event: JobEvent) -> bool:
     """Whether an event is a failed attempt that has added a tag which the job lacked."""
-    return isinstance(event, _FAILURES) and any(tag not in event.job_tags for tag in event.add_tags)
+    return (type(event) is RetryScheduled or type(event) is DeadLettered) and any(
+        tag not in event.job_tags for tag in event.add_tags
+    )
 
 
 def is_audited(event: Transition) -> bool:

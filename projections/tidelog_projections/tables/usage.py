@@ -12,12 +12,15 @@ An event that is missing or lacks the facts is never guessed. Its hours become a
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import orjson
 
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.transitions import AttemptEnd, Enqueued, JobTransition
-from tidelog_events.usage import has_usage_facts, usage_of
+from tidelog_events.transitions import JOB_EVENT_CLASSES, AttemptEnd, Enqueued, JobTransition
+from tidelog_events.usage import Usage, has_usage_facts, usage_of
 from tidelog_postgres.statements import storable
 from tidelog_projections.tables.position import LogEntry, LoggedEvent, ProjectionPosition
 
@@ -33,6 +36,8 @@ DAYS_KEPT: Final = 450
 HOURS: Final = "usage_by_hour"
 DAYS: Final = "usage_by_day"
 COVERAGE: Final = "usage_coverage"
+
+_COUNTED: Final = frozenset(cls for cls in JOB_EVENT_CLASSES if issubclass(cls, Enqueued | AttemptEnd))
 
 _NAMES: Final = "concurrency_key, queue, wire_name, partition"
 KEY_COLUMNS: Final = f"window_start, {_NAMES}"
@@ -75,7 +80,9 @@ def adding_hours(schema: str = "") -> str:
     )
 
 
-_FIGURE_ARRAYS: Final = ", ".join(f"${number}::bigint[]" for number in range(13, 13 + len(FIGURES)))
+_SENT: Final = ("hour", "concurrency_key", "queue", "wire_name", *FIGURES)
+# Each column is sent as JSON, because asyncpg takes longer to encode an array than we take to count it.
+_SENT_COLUMNS: Final = ", ".join(f"json_array_elements_text(${9 + number})" for number in range(len(_SENT)))
 _ADD: Final = f"""
 WITH moved AS (
     UPDATE {COVERAGE} SET
@@ -88,10 +95,10 @@ WITH moved AS (
     WHERE partition = $1 AND sequence = $2 AND last_event_at IS NOT DISTINCT FROM $3
     RETURNING partition
 ), hours AS (
-    SELECT to_timestamp(hour * 3600) AS window_start, {_NAMES}, {", ".join(COUNTS)},
-        {", ".join(f"{name} * 0.000001 AS {name}" for name in DURATIONS)}
-    FROM moved, unnest($9::bigint[], $10::text[], $11::text[], $12::text[], {_FIGURE_ARRAYS})
-        AS new (hour, concurrency_key, queue, wire_name, {", ".join(FIGURES)})
+    SELECT to_timestamp(hour::bigint * 3600) AS window_start, {_NAMES},
+        {", ".join(f"{name}::bigint" for name in COUNTS)},
+        {", ".join(f"{name}::bigint * 0.000001 AS {name}" for name in DURATIONS)}
+    FROM moved, ROWS FROM ({_SENT_COLUMNS}) AS new ({", ".join(_SENT)})
 ), {adding_hours()}
 SELECT count(*) FROM moved
 """
@@ -150,6 +157,17 @@ class _Gap:
     until: Instant
 
 
+class _Sums(Usage, gc=False):
+    """The figures of one row, with durations in microseconds."""
+
+    longest_wait: int = 0
+
+
+_FIGURE_GETTERS: Final = tuple(
+    attrgetter("enqueued" if name == "jobs" else name.removesuffix("_seconds")) for name in FIGURES
+)
+
+
 class UsageChanges:
     """What the events after a position add."""
 
@@ -159,7 +177,7 @@ class UsageChanges:
         self._first_event_at: Instant | None = None
         self._last_event_at = start.last_event_at
         self._gaps: set[_Gap] = set()
-        self._figures: dict[tuple[int, str, str, str], list[int]] = {}
+        self._sums: dict[tuple[int, str, str, str], _Sums] = {}
 
     @property
     def position(self) -> UsagePosition:
@@ -177,7 +195,7 @@ class UsageChanges:
                 if entry.reason is None and entry.sequence == sequence + 1:  # a new type, which adds nothing
                     sequence = entry.sequence
                 continue
-            event = entry.event
+            event: Any = entry.event
             if at is None:
                 self._first_event_at = event.at
                 if event.sequence > 0:
@@ -188,13 +206,12 @@ class UsageChanges:
                 if event.sequence > sequence:
                     self._add_missing(at, event.at)
             sequence, at = event.sequence, event.at
-            if type(event) is Enqueued:
+            if type(event) not in _COUNTED:
+                continue
+            if has_usage_facts(event):
                 self._count(event)
-            elif isinstance(event, AttemptEnd):
-                if has_usage_facts(event):
-                    self._count(event)
-                else:
-                    self._gaps.add(_Gap(hour_of(at), hour_of(at + HOUR)))
+            else:
+                self._gaps.add(_Gap(hour_of(at), hour_of(at + HOUR)))
         self._sequence, self._last_event_at = sequence, at
 
     def skip_to(self, position: ProjectionPosition, now: Instant) -> None:
@@ -211,34 +228,25 @@ class UsageChanges:
     def _count(self, event: JobTransition) -> None:
         if (usage := usage_of(event)) is None:
             return
-        row = (event.at // HOUR, event.concurrency_key or "", event.queue, storable(event.wire_name))
-        figures = self._figures.get(row)
-        if figures is None:
-            figures = self._figures[row] = [0] * len(FIGURES)
-        if usage.enqueued:
-            figures[0] += 1
-        figures[1] += usage.succeeded
-        figures[2] += usage.failed
-        figures[3] += usage.cancelled
-        if usage.attempts:
-            figures[4] += 1
-            figures[5] += usage.failed_attempts
-            figures[6] += usage.wait
-            figures[7] = max(figures[7], usage.wait)
-            figures[8] += usage.work
+        name = (event.at // HOUR, event.concurrency_key or "", event.queue, storable(event.wire_name))
+        sums = self._sums.get(name)
+        if sums is None:
+            sums = self._sums[name] = _Sums()
+        sums.add(usage)
+        if usage.wait > sums.longest_wait:
+            sums.longest_wait = usage.wait
 
     async def write(self, connection: Connection) -> bool:
         """Write it all in one statement. Returns False, and writes nothing, if the position has moved."""
-        names = list(zip(*self._figures, strict=True)) or [()] * 4
-        figures = list(zip(*self._figures.values(), strict=True)) or [()] * len(FIGURES)
+        names = list(zip(*self._sums, strict=True)) or [()] * 4
+        figures = (list(map(getter, self._sums.values())) for getter in _FIGURE_GETTERS)
         moved = await connection.fetchval(
             _ADD,
             *(self._start.partition, self._start.sequence, self._start.last_event_at),
             *(self._sequence, self._last_event_at, self._first_event_at),
             [gap.since for gap in self._gaps],
             [gap.until for gap in self._gaps],
-            *names,
-            *figures,
+            *map(orjson.dumps, (*names, *figures)),
         )
         return bool(moved)
 
