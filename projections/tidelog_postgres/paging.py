@@ -5,8 +5,9 @@ that are added or deleted between two pages neither repeat nor hide others.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from dataclasses import fields
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -16,11 +17,22 @@ from tidelog_postgres.statements import storable
 DEFAULT_PAGE: Final = 50
 MAX_PAGE: Final = 500
 """The most entries on a page."""
+ADDED_FILTER: Final = {"is_added": True}
+"""The metadata of a field that a released filter has gained. While it has its default, digests omit it."""
 
 
 def digest_of(filters: object) -> str:
-    """A digest that identifies a filter."""
-    return blake2b(orjson.dumps(filters), digest_size=9).hexdigest()
+    """A digest that identifies a filter. It is the same in each release, since cursors outlast a deploy."""
+    encoded = orjson.dumps(filters, default=_digested_fields, option=orjson.OPT_PASSTHROUGH_DATACLASS)
+    return blake2b(encoded, digest_size=9).hexdigest()
+
+
+def _digested_fields(filters: Any) -> dict[str, object]:
+    return {
+        each.name: getattr(filters, each.name)
+        for each in fields(filters)
+        if each.metadata != ADDED_FILTER or getattr(filters, each.name) != each.default
+    }
 
 
 def check_limit(limit: int) -> None:

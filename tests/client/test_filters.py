@@ -89,3 +89,17 @@ async def test_a_concurrency_key_selects_the_jobs_of_one_tenant_in_all_queues(h)
     assert (await h.client.jobs(concurrency_key="acme").cancel()).done == 2
     cancelled = [job async for job in h.client.jobs(states=["Cancelled"])]
     assert {(job.job_id, job.concurrency_key) for job in cancelled} == {("mail/a", "acme"), ("sms/b", "acme")}
+
+
+async def test_a_cursor_and_a_snapshot_of_the_release_before_still_work():
+    """These are what 0.12.0 returns for the same jobs."""
+    cursor = "WzE3NjcyMjU2NjAwMDAwMDAsIm1haWwvYyIsImY4M2FiZjcyMzViOGVkM2E4OCJd"
+    snapshot = "WyJkNzg4MjhhY2JiOGUzMGM1ZGYiLHsiNyI6Mn0sbnVsbCxudWxsLDMsbnVsbCxudWxsXQ"
+    async with Harness(app) as h:
+        for key in "abc":
+            await h.enqueue(remind.job(), key=key, queue="mail", delay=60)
+        jobs = h.client.jobs(queue="mail")
+        assert (await jobs.page(limit=1)).after == cursor
+        with pytest.raises(InvalidCommand, match="another action or filter"):
+            await h.client.jobs(queue="mail", concurrency_key="acme").cancel(snapshot=snapshot)
+        assert (await jobs.cancel(snapshot=snapshot)).done == 3
