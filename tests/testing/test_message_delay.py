@@ -65,3 +65,10 @@ async def test_a_client_finds_a_delayed_follow_up():
 def test_a_delay_out_of_range_is_refused(delay):
     with pytest.raises(ValueError, match="message_delay"):
         Harness(app, message_delay=delay)
+
+
+async def test_an_enqueue_gets_its_reply_although_its_parent_is_in_another_partition():
+    async with Harness(app, state=(seen := []), message_delay=5) as h:
+        await h.enqueue(mail.job("receipt"), parents=[await h.enqueue(checkout.job())])
+        await h.run_until_idle()
+    assert "receipt" in seen

@@ -166,6 +166,11 @@ class Installation:
         """Decide the delayed messages for the partition of a queue, as an engine does before a ping."""
         return self._deliver_early(self._state_of(queue))
 
+    def deliver_next(self) -> Iterator[Output]:
+        """Decide the oldest message between partitions, even if it is not due."""
+        sent = self._messages.popleft()
+        yield from self._outputs(receive(self._partitions[sent.target], sent.message, self._now))
+
     def _state_of(self, queue: QueueName) -> PartitionState:
         return self._partitions[partition_of(queue, len(self._partitions))]
 
@@ -202,8 +207,7 @@ class Installation:
     def _deliver(self) -> Iterator[Output]:
         """Decide the messages between partitions, first in, first out. Each is a separate decision."""
         while self._messages and self._messages[0].arrives_at <= self._now:
-            sent = self._messages.popleft()
-            yield from self._outputs(receive(self._partitions[sent.target], sent.message, self._now))
+            yield from self.deliver_next()
 
     def _deliver_early(self, state: PartitionState) -> Iterator[Output]:
         """Decide the messages that are on their way to a partition."""

@@ -125,6 +125,10 @@ class VirtualEngine:
         """When the next delayed message arrives."""
         return self._installation.next_message()
 
+    def deliver_next_message(self) -> None:
+        """Decide the next delayed message now."""
+        self._collect(self._installation.deliver_next())
+
     def next_due(self, queue: QueueName) -> Instant | None:
         """When the next job of a queue can be claimed. None if there is none."""
         return self._installation.next_due(queue)

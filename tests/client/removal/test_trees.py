@@ -84,10 +84,7 @@ class Shop:
         key = "shared" if action["job"]["name"].endswith("!") else None
         if key is None:
             key = ctx.concurrency_key if action["key"] == "own" and ctx.concurrency_key else False
-        queue = action["queue"]
-        if kind == "dependent":
-            queue = self._queue_for_dependent(ctx.job_id, queue)
-        options = {"queue": queue, "concurrency_key": key}
+        options = {"queue": action["queue"], "concurrency_key": key}
         if kind == "follow-up":
             ctx.follow_up(job, delay=seconds, **options)
         elif kind == "call":
@@ -153,19 +150,13 @@ class Shop:
         if kind == "dependent" and earlier:
             parent = random.choice(earlier)
             options |= {"parents": [parent], "mode": random.choice(["OnSuccess", "OnAnyTerminal"])}
-            options["queue"] = self._queue_for_dependent(parent, options["queue"])
         elif kind == "line":
             options |= {"queue": "mail", "order_key": tenant_of(name)}
         return await h.enqueue(job, **options)
 
-    def _queue_for_dependent(self, parent, wanted):
-        """An enqueue on a harness does not wait for the delayed reply of its parent's partition."""
-        return parent.partition("/")[0] if self.message_delay else wanted
-
     def harness(self, random):
         worker = WorkerSettings(queues=(*QUEUES, "default"), concurrency=200)
-        self.message_delay = random.choice([0, 0, 1])
-        return Harness(self.app, worker=worker, message_delay=self.message_delay)
+        return Harness(self.app, worker=worker, message_delay=random.choice([0, 0, 1]))
 
     def finished_by_others(self):
         return {name: count for name, count in self.finished.items() if tenant_of(name) != "acme"}
