@@ -54,7 +54,9 @@ DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_repla
 """Members of named tuples, `os._exit`, `sys._current_frames` and the module of type checkers are public."""
 OURS = {
     "_applications",
+    "_behind_since",
     "_covered_by",
+    "_due_since",
     "_first_change",
     "_is_roster_whole",
     "_json_value",
