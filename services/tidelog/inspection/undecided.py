@@ -1,6 +1,7 @@
 """Finds out from the log alone whether an engine has still to decide a write. It needs no engine for that."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeAlias
 
@@ -94,6 +95,27 @@ class UndecidedWrites:
         if position is not None:
             await outlast_pending(position.pending, read_pending)
         self._settled |= settled
+
+    async def outlast(self, log: Log, partition: Partition, seconds: float) -> bool:
+        """Whether a write that `commands` has now stays undecided for so long. It trusts no other clock.
+
+        Raises:
+            LogError: as for `wait`.
+        """
+        inputs = [TopicPartition(topic, partition) for topic in (self._topics.commands, self._topics.links)]
+        source = inputs[0]
+        end = await log.end_offset(source)
+        deadline = time.monotonic() + seconds
+        pauses = Backoff(*_PAUSES)
+        write = None
+        while True:
+            is_late = time.monotonic() >= deadline
+            decided = (await self._position(log, inputs)).offsets[source]
+            if write is None or write < decided:
+                write = await _first_write(log, source, decided, end)
+            if write is None or is_late:
+                return write is not None
+            await asyncio.sleep(pauses.take())
 
     async def _position(self, log: Log, inputs: list[TopicPartition]) -> _EnginePosition:
         from tidelog.core.changelog import positions_in

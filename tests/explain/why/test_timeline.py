@@ -46,8 +46,8 @@ def test_a_wait_for_a_full_window_is_one_for_the_rate(name):
     assert [(part.kind, part.microseconds) for part in timeline.before] == [(name, 61_000_000)]
 
 
-def timeline_of_b(*script):
-    """The time of the job `q/b` before its start. A line has its arrival, its decision and its command."""
+def timeline_of_b(*script, side="before"):
+    """The time of the job `q/b` around its start. A line has its arrival, its decision and its command."""
     core, events = Installation(now=START), []
     for arrived, decided, command in script:
         events += core.pass_time(Instant(START + round(decided * SECOND)))
@@ -58,7 +58,7 @@ def timeline_of_b(*script):
         if isinstance(event, Transition):
             span.add(event)
     timeline = account(span, QueuePast(START, QueueRow(queue="q", partition=0)), core.now)
-    return {part.kind: part.microseconds / SECOND for part in timeline.before}
+    return {part.kind: part.microseconds / SECOND for part in getattr(timeline, side)}
 
 
 CLAIM = playing.claim("q", "w", lease_seconds=600)
@@ -85,6 +85,18 @@ def test_a_small_lag_of_other_jobs_does_not_hide_a_limit():
         (9.5, 10, playing.report("w", playing.success("q/a"))),
         (10, 10, CLAIM),
     ) == {"key_limit": 10}
+
+
+def test_a_job_does_not_run_while_its_report_waits_for_the_engine():
+    assert timeline_of_b(
+        (0, 0, playing.enqueue("q/a")),
+        (0, 0, playing.enqueue("q/b")),
+        (0, 0, CLAIM),
+        (0, 0, CLAIM),
+        (1, 10, playing.report("w", playing.success("q/a"))),
+        (3, 21, playing.report("w", playing.success("q/b"))),
+        side="after",
+    ) == {"running": 3, "engine_behind": 18}
 
 
 def test_a_lag_that_ends_before_the_due_time_makes_no_job_late():

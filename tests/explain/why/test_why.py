@@ -1,5 +1,7 @@
 """Why a job is not running: each reason with its details, and several at once."""
 
+import asyncio
+
 import pytest
 from tests.admin.doctor.local import PARTITIONS, QUEUES, LocalInstallation, problems
 from tests.explain.why.session import Session, session_of
@@ -7,6 +9,8 @@ from tests.roles.worker.grants import granted
 
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, NoProjection
+from tidelog.explain.why import asking
+from tidelog.roles.engine.decider import RecordDecider
 from tidelog.roles.worker.outcomes import timed_out
 from tidelog_events.identity import JobId, partition_of
 from tidelog_events.instants import format_instant
@@ -188,6 +192,28 @@ async def test_a_running_job_a_silent_worker_and_an_expired_lease(session: Sessi
         pass
     assert [reason.code for reason in answer.reasons] == ["running", "cancel_requested"]
     assert answer.reasons[1].details["actor"] == "ann"
+
+
+async def test_an_engine_that_is_behind_is_named_instead_of_the_workers(session, monkeypatch) -> None:
+    job_id = await session.client.enqueue("work", queue="mail")
+    job = await session.until(job_id, JobState.SCHEDULED)
+    assert await session.codes(job_id) == ["no_worker"]
+    decide, has_caught_up = RecordDecider.decide_records, asyncio.Event()
+
+    async def decide_late(*arguments, **options):
+        await has_caught_up.wait()
+        return await decide(*arguments, **options)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(asking, "_BEHIND_SECONDS", 0.05)
+        patched.setattr(RecordDecider, "decide_records", decide_late)
+        try:
+            await session.send("mail", "report", "w", outcomes=[{"job_id": job.job_id, "outcome": "success"}])
+            assert await session.codes(job_id) == ["engine_behind"]
+        finally:
+            has_caught_up.set()
+    await session.client.enqueue("work", queue="mail")
+    assert "engine_behind" not in await session.codes(job_id)
 
 
 async def test_without_an_engine_and_behind_the_log(local: LocalInstallation) -> None:

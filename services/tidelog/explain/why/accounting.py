@@ -61,7 +61,13 @@ class _Lag(NamedTuple):
     until: Instant
 
 
-_Event: TypeAlias = events.JobEvent | events.QueueEvent | events.KeyEvent | _Lease
+class _LateReport(NamedTuple):
+    """The end of the job's attempt has arrived in the log, and waits for the engine."""
+
+    at: Instant
+
+
+_Event: TypeAlias = events.JobEvent | events.QueueEvent | events.KeyEvent | _Lease | _LateReport
 
 
 class Span:
@@ -133,6 +139,8 @@ class Span:
             assert isinstance(lease, events.Leased)  # noqa: S101
             started_at = getattr(event, "started_at", None) or lease.at
             insort(self.events, replace(lease, at=started_at), key=attrgetter("at"))
+        if isinstance(event, events.AttemptEnd) and event.started_at and event.arrived_at:
+            insort(self.events, _LateReport(max(event.arrived_at, event.started_at)), key=attrgetter("at"))
         if isinstance(event, events.Leased) and event.extra:
             self._extra_lease_index = len(self.events)
         self.events.append(event)
@@ -190,6 +198,7 @@ class _Books:
         self._parents: tuple[JobId, ...] = ()
         self._not_due: tuple[TimeKind, str | None] = TimeKind.DELAYED, None
         self._job_paused_by: str | None = None
+        self._is_reported = False
         self._before: dict[tuple[TimeKind, str | None], _Tally] = {}
         self._after: dict[tuple[TimeKind, str | None], _Tally] = {}
         self._last: _Tally | None = None
@@ -233,6 +242,8 @@ class _Books:
             self._apply_to_queue(event)
         elif isinstance(event, events.KeyEvent):
             self._apply_to_key(event)
+        elif isinstance(event, _LateReport):
+            self._is_reported = True
         elif event.begins:
             self._begin_lease(event.job_id, has_key=event.has_key)
             self._take_tokens(event.at, has_key=event.job_id in self._running_with_key)
@@ -301,7 +312,7 @@ class _Books:
     def _activity(self, job: JobRecord) -> tuple[TimeKind, str | None, Instant | None]:
         """What the job does now, the subject of that, and when it ends without an event."""
         if job.state is JobState.LEASED:
-            return TimeKind.RUNNING, None, None
+            return TimeKind.ENGINE_BEHIND if self._is_reported else TimeKind.RUNNING, None, None
         if job.due_time > self._now:
             return *self._not_due, job.due_time
         older = self._span.older if job.state is JobState.SCHEDULED else None
@@ -362,6 +373,7 @@ class _Books:
                 self._started_at = event.at if self._started_at is None else self._started_at
                 self._take_tokens(event.at, has_key=True)
                 self._last = None
+                self._is_reported = False
                 self._tally(TimeKind.RUNNING, None)  # an attempt counts even if it takes no time
             case events.Returned() if event.wait is not None:
                 # Beside a call or a signal, a sleep is only its time limit.

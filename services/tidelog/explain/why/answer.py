@@ -24,6 +24,8 @@ class ReasonCode(StrEnum):
     """It ended, and only the archive has it. `state`, `terminal_at`, `terminal_cause`, `purged_at`."""
     NO_ENGINE = "no_engine"
     """No engine serves the job's partition, or a handler in `tidelog up` blocks the process. `partition`."""
+    ENGINE_BEHIND = "engine_behind"
+    """Commands wait in the log for the engine of the job's partition. `partition`."""
     OPEN_TRANSACTION = "open_transaction"
     """On Kafka, a transaction stays open and holds back the records of the job's queue. Of the oldest one:
     `topic`, `partition`, and its least age in `seconds`."""

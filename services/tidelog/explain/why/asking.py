@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.explain.why.accounting import Span, account
@@ -13,6 +13,7 @@ from tidelog.inspection.lag import HasPositions, projection_lags
 from tidelog.inspection.roster import verified
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.inspection.transactions import holding_jobs
+from tidelog.inspection.undecided import UndecidedWrites
 from tidelog.log.port import LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
 from tidelog.util.together import both
@@ -35,6 +36,8 @@ LEAD_IN: Final = 5_000
 that workers asked for, which Postgres does not keep."""
 _OPEN_SECONDS: Final = 5.0
 """How long the answer waits for an open transaction to end, before it names that transaction."""
+_BEHIND_SECONDS: Final = 2.0
+"""How long the answer waits for the engine to decide what the log has, before it names the engine."""
 
 
 class HasDiagnostics(HasPositions, Protocol):
@@ -145,10 +148,17 @@ async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineS
     for group in groups:
         if group.name == topics.engine_group:
             if any(commands in member.partitions for member in group.members):
-                return EngineState.PRESENT
+                return await _present_engine(log, topics, Partition(commands.partition))
             if group.members and not group.is_stable:
                 return EngineState.REBALANCING
     return EngineState.ABSENT
+
+
+async def _present_engine(log: Log, topics: Topics, partition: Partition) -> EngineState:
+    with suppress(LogError):  # the Kafka permission for reading `state` may be missing
+        if await UndecidedWrites(topics).outlast(log, partition, _BEHIND_SECONDS):
+            return EngineState.BEHIND
+    return EngineState.PRESENT
 
 
 async def ask_timeline(

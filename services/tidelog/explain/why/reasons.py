@@ -42,9 +42,10 @@ _LONG_SECONDS: Final = 30
 
 
 class EngineState(Enum):
-    """Whether an engine serves the job's partition, by its consumer group."""
+    """Whether an engine serves the job's partition, by its consumer group, and whether it keeps up."""
 
     PRESENT = auto()
+    BEHIND = auto()
     ABSENT = auto()
     REBALANCING = auto()
     UNKNOWN = auto()
@@ -91,19 +92,19 @@ def explain(snapshot: Evidence) -> list[Reason]:
         return [*_held(snapshot), *reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:
         return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
-    return [*_held(snapshot), *_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot)]
+    return [*_held(snapshot), *_engine_problem(snapshot), *_projection_behind(snapshot), _unknown(snapshot)]
 
 
 def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     match job.state:
         case JobState.AWAITING_PARENT:
-            yield from _no_engine(snapshot)
+            yield from _engine_problem(snapshot)
             yield from closed_gates(snapshot.diagnostics, job)
             yield from _paused(snapshot, job)
         case JobState.SCHEDULED:
             yield from _scheduled(snapshot, job)
         case JobState.LEASED:
-            yield from _no_engine(snapshot)
+            yield from _engine_problem(snapshot)
             yield _leased(snapshot, job)
             if job.cancel_requested:
                 yield _cancel_requested(snapshot, "The handler has not stopped yet.")
@@ -119,7 +120,7 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 
 
 def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
-    yield from _no_engine(snapshot)
+    yield from _engine_problem(snapshot)
     yield from _paused(snapshot, job)
     diagnostics = snapshot.diagnostics
     queue = diagnostics.queue or QueueRow(queue=job.queue, partition=job.partition)
@@ -139,11 +140,12 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     if is_due:
         yield from _limited(snapshot, queue, found)
         yield from _resting(snapshot, job)
-    # Behind a transaction, the workers look absent or busy.
-    if not snapshot.held:
+    # While their claims and reports wait in the log, the workers look absent or busy.
+    commands_wait = bool(snapshot.held) or snapshot.engine is EngineState.BEHIND
+    if not commands_wait:
         yield from _without_worker(snapshot, job, found)
     has_no_engine = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING}
-    is_blocked = has_no_engine or snapshot.held or diagnostics.replaced is not None
+    is_blocked = has_no_engine or commands_wait or diagnostics.replaced is not None
     if is_due and ReasonCode.SOON in found and not is_blocked:
         yield _soon(snapshot, job, has_rate=not RATES.isdisjoint(found))
     if job.cancel_requested:
@@ -327,8 +329,16 @@ def _held(snapshot: Evidence) -> Iterator[Reason]:
         )
 
 
-def _no_engine(snapshot: Evidence) -> Iterator[Reason]:
-    if snapshot.engine is EngineState.ABSENT:
+def _engine_problem(snapshot: Evidence) -> Iterator[Reason]:
+    code = ReasonCode.NO_ENGINE
+    if snapshot.engine is EngineState.BEHIND:
+        code = ReasonCode.ENGINE_BEHIND
+        sentence = (
+            f"The engine of partition {snapshot.partition} is behind, so jobs start late, and those that "
+            "seem to run or to hold a limit may have ended. More workers or a higher limit will not help. "
+            "Find the queue that grows with `tidelog queues`, or run `tidelog doctor`."
+        )
+    elif snapshot.engine is EngineState.ABSENT:
         sentence = (
             f"No engine serves partition {snapshot.partition}, so no job of this queue can start or end. "
             "Start one: `tidelog engine`. If `tidelog up` is running, one of its handlers blocks the whole "
@@ -341,7 +351,7 @@ def _no_engine(snapshot: Evidence) -> Iterator[Reason]:
         )
     else:
         return
-    yield Reason(ReasonCode.NO_ENGINE, sentence, {"partition": snapshot.partition})
+    yield Reason(code, sentence, {"partition": snapshot.partition})
 
 
 # --- While it runs
@@ -412,7 +422,7 @@ def _unknown(snapshot: Evidence) -> Reason:
     if snapshot.behind is None:
         causes = "It was never enqueued, an engine has refused it, or it was purged."
         return Reason(ReasonCode.UNKNOWN_JOB, f"There is no job {job_id}. {causes} {search}", {})
-    is_explained = snapshot.lag is not None or snapshot.engine is EngineState.ABSENT  # by another reason
+    is_explained = snapshot.lag is not None or snapshot.engine in {EngineState.ABSENT, EngineState.BEHIND}
     cause = "" if is_explained else f"{snapshot.behind} "
     return Reason(ReasonCode.MAY_ARRIVE, f"The job {job_id} may still be on its way. {cause}{search}", {})
 
