@@ -3,7 +3,7 @@
 Failing instead would use up attempts and repeat the handler's work, for a fault that is not the job's.
 For the same reason, timeouts rest during such a wait, and while a command waits for its engine. A command
 does not rest them while a step works in another branch, since that step may hang.
-No wait for Tidelog counts as work, however short it is.
+Such a wait is no work either, from its beginning. A quick call is, since other tasks may work meanwhile.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ class ReadScope:
     def on_problem(self, problem: str | None) -> None:
         """A wait is long, or has another cause now. None after the wait."""
 
-    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+    def count_work(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
         """As `WorkMeter.count`."""
 
     async def patiently(self, read: Callable[[], Awaitable[T]], usual_seconds: float = 0.0) -> T:
@@ -81,9 +81,9 @@ class ReadScope:
             if not is_waiting:
                 is_waiting = True
                 self._count(reads=1)
+                self.count_work(waits=1, ago=time.monotonic() - began)
 
         timer = asyncio.get_running_loop().call_later(usual_seconds + _SLOW_SECONDS, begin_waiting)
-        self.count_work(waits=1)
         try:
             while True:
                 try:
@@ -102,8 +102,8 @@ class ReadScope:
                         await asyncio.sleep(backoff.take())
         finally:
             timer.cancel()
-            self.count_work(waits=-1)
             if is_waiting:
+                self.count_work(waits=-1)
                 self._count(reads=-1)
 
     def _count(self, *, reads: int = 0, commands: int = 0, steps: int = 0) -> None:
@@ -155,8 +155,8 @@ class _InnerScope(ReadScope):
     def on_problem(self, problem: str | None) -> None:
         self._outer.on_problem(problem)
 
-    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
-        self._outer.count_work(waits=waits, steps=steps)
+    def count_work(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
+        self._outer.count_work(waits=waits, steps=steps, ago=ago)
 
 
 class _StepScope(_InnerScope):
@@ -165,7 +165,7 @@ class _StepScope(_InnerScope):
     _is_running = False
     _is_counted = False
     _waits = 0
-    """Its waits for Tidelog, including those that are too short to rest a timeout."""
+    """Its waits for Tidelog, including those that rest no timeout."""
 
     def set_running(self, *, is_running: bool) -> None:
         with _lock:
@@ -174,13 +174,13 @@ class _StepScope(_InnerScope):
             if not self._waits:
                 self._outer.count_work(steps=1 if is_running else -1)
 
-    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
+    def count_work(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
         with _lock:
             had_waits = self._waits > 0
             self._waits += waits
             if self._is_running and had_waits != (self._waits > 0):
                 steps += 1 if had_waits else -1
-            self._outer.count_work(waits=waits, steps=steps)
+            self._outer.count_work(waits=waits, steps=steps, ago=ago)
 
     def on_waiting(self, *, is_waiting: bool) -> None:
         super().on_waiting(is_waiting=is_waiting)
@@ -240,7 +240,12 @@ async def timeout_without_waits(seconds: float) -> AsyncIterator[None]:
 
 def waiting_for_engine(scope: ReadScope | None, reply: Awaitable[T]) -> Awaitable[T]:
     """Await the reply to a command. If it is late, the timeouts of the scope rest."""
-    return reply if scope is None else _await_engine(scope, reply)
+    return reply if scope is None else _await_call(scope, reply, commands=1)
+
+
+def without_work_if_slow(scope: ReadScope | None, read: Awaitable[T]) -> Awaitable[T]:
+    """Await a read whose caller has given a timeout. It rests no other timeout."""
+    return read if scope is None else _await_call(scope, read, commands=0)
 
 
 def without_work(scope: ReadScope | None, wait: Awaitable[T]) -> Awaitable[T]:
@@ -256,23 +261,24 @@ async def _await_without_work(scope: ReadScope, wait: Awaitable[T]) -> T:
         scope.count_work(waits=-1)
 
 
-async def _await_engine(scope: ReadScope, reply: Awaitable[T]) -> T:
+async def _await_call(scope: ReadScope, call: Awaitable[T], *, commands: int) -> T:
+    """Once the call is slow, it is no work, and counts as so many `commands` that wait."""
     is_waiting = False
 
     def begin_waiting() -> None:
         nonlocal is_waiting
         is_waiting = True
-        scope._count(commands=1)  # noqa: SLF001
+        scope._count(commands=commands)  # noqa: SLF001
+        scope.count_work(waits=1, ago=_SLOW_SECONDS)
 
     timer = asyncio.get_running_loop().call_later(_SLOW_SECONDS, begin_waiting)
-    scope.count_work(waits=1)
     try:
-        return await reply
+        return await call
     finally:
         timer.cancel()
-        scope.count_work(waits=-1)
         if is_waiting:
-            scope._count(commands=-1)  # noqa: SLF001
+            scope.count_work(waits=-1)
+            scope._count(commands=-commands)  # noqa: SLF001
 
 
 async def working(step: Awaitable[T]) -> T:

@@ -11,7 +11,8 @@ class WorkMeter:
     """A stopwatch for one attempt, or for the call of a chunk. Any thread may use it.
 
     It stands still while something waits for Tidelog, unless a step works in another branch. Other tasks and
-    threads of a handler are unknown, so their work during such a wait is missed.
+    threads of a handler are unknown, so their work during such a wait is missed. That is why a call of the
+    client counts as a wait only once it is slow.
 
     Args:
         clock: returns monotonic seconds.
@@ -38,16 +39,17 @@ class WorkMeter:
         self._is_on = False
         self.count()
 
-    def count(self, *, waits: int = 0, steps: int = 0) -> None:
-        """Add to the number of waits for Tidelog, and to the number of steps that work."""
+    def count(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
+        """Add to the waits for Tidelog, which began so many seconds `ago`, and to the steps that work."""
         with _lock:
             self._waits += waits
             self._steps += steps
-            now = self._clock()
-            if self._running_since is not None:
-                self._seconds += now - self._running_since
             is_working = self._is_on and (self._steps > 0 or not self._waits)
-            self._running_since = now if is_working else None
+            if is_working and self._running_since is None:
+                self._running_since = self._clock()
+            elif not is_working and self._running_since is not None:
+                self._seconds += max(self._clock() - ago - self._running_since, 0.0)
+                self._running_since = None
 
     def share(self, call: WorkMeter, jobs: int) -> None:
         """Add an equal share of a call that serves so many jobs."""

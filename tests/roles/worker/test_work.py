@@ -78,6 +78,23 @@ def test_a_step_that_works_counts_while_another_branch_waits():
     assert meter.seconds() == 101
 
 
+async def test_the_calls_of_one_task_do_not_hide_the_work_of_another(postgres_dsn):
+    site = OneProcess(postgres_dsn)
+
+    @site.app.job("crawl")
+    async def crawl(ctx: JobContext) -> None:
+        working = asyncio.create_task(asyncio.sleep(OUTAGE))
+        while not working.done():
+            await ctx.client.enqueue("page", queue="other")
+            await ctx.client.get(ctx.job_id, timeout=BOUND)
+
+    since = wall_clock().to_datetime()
+    async with site, site.projector(), site.worker(), site.engine():
+        await site.client.call(crawl.job(), timeout=BOUND)
+        [job] = [job async for job in site.client.past_jobs(since=since, queue="default")]
+    assert job.work_seconds >= OUTAGE
+
+
 async def test_no_handler_is_billed_for_an_outage_of_the_engine(postgres_dsn):
     site, begun, is_away = OneProcess(postgres_dsn), [], asyncio.Event()
     ledger = dict.fromkeys(("plain", "enqueues", "steps", "branches"), 0.0)

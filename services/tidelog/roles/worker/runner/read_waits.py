@@ -52,8 +52,8 @@ class AttemptReads(ReadScope):
         if (run := self._find_run()) is not None:
             run.context._show_wait(problem and f"Waits for the tables. {problem}")  # noqa: SLF001
 
-    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
-        self._meter.count(waits=waits, steps=steps)
+    def count_work(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
+        self._meter.count(waits=waits, steps=steps, ago=ago)
 
 
 class ChunkReads(ReadScope):
@@ -81,5 +81,5 @@ class ChunkReads(ReadScope):
         for member in self._members:
             member.on_problem(problem)
 
-    def count_work(self, *, waits: int = 0, steps: int = 0) -> None:
-        self._meter.count(waits=waits, steps=steps)
+    def count_work(self, *, waits: int = 0, steps: int = 0, ago: float = 0.0) -> None:
+        self._meter.count(waits=waits, steps=steps, ago=ago)
