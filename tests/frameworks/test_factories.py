@@ -80,6 +80,7 @@ OBSERVER_OPTIONS = {
     "queue": "mail",
     "queues": ["mail"],
     "tags": ["red"],
+    "concurrency_keys": ["acme"],
     "start": "beginning",
     "timeout": 5,
     "retry": Retry(2),
