@@ -86,4 +86,7 @@ def test_a_removal_asks_survives_interruptions_and_says_what_is_left(embedded):
         assert len(site.json("jobs", "--archived", "--concurrency-key", "acme")["jobs"]) == 7
         actors = site.run("sql", "--plain", "SELECT DISTINCT actor FROM tidelog.audit WHERE action = 'purge'")
         assert actors.stdout.split()[-1] == "ann"
-        assert "Nothing was found" in site.run("remove-tenant", "acme").stdout
+        repeat = site.run("remove-tenant", "acme")
+        assert (repeat.exit_code, "no job, schedule or control left" in repeat.stdout) == (0, True)
+        misspelt = site.run("remove-tenant", "Acme", "--yes")
+        assert (misspelt.exit_code, "Check its spelling" in misspelt.stderr) == (1, True)

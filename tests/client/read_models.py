@@ -20,8 +20,9 @@ from tidelog_projections.read.jobs import JobFilter
 
 _QUERIES = (
     *("job", "page", "among", "having", "waiters", "children", "earlier_states"),
-    *("steps", "members", "workflow", "workflow_jobs", "positions", "key_controls"),
+    *("steps", "members", "workflow", "workflow_jobs", "positions", "key_controls", "key_traces", "tagged"),
 )
+_COUNT_USAGE = "INSERT INTO tidelog.usage_coverage (partition) SELECT generate_series(0, 11)"
 _AMONG = VirtualReadModel.among
 
 
@@ -54,6 +55,7 @@ class _Tables:
     async def _open(self):
         self._dsn = await create_database(self._server, await template_with(self._server, "tables"))
         self._projection = await Projection.connect(self._dsn)
+        await self._projection.read(lambda connection: connection.execute(_COUNT_USAGE))
 
     def _apply(self, events):
         new = [event for event in events if event.sequence >= self._applied[event.partition]]

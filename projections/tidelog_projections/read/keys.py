@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.identity import ALL_QUEUES, JobId, QueueName
 from tidelog_events.instants import Instant
-from tidelog_events.key_controls import KeyControls
+from tidelog_events.key_controls import KEY_TARGET, KeyControls
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_postgres.statements import storable
 from tidelog_projections.tables.key_controls import read_controls
@@ -200,3 +200,37 @@ async def all_controls(connection: Connection, key: str) -> list[KeyControls]:
     """The controls of a key in all queues. A pause in all of them has one record for each partition."""
     query = "SELECT * FROM tidelog.key_controls WHERE concurrency_key = $1 ORDER BY queue, partition"
     return [read_controls(row) for row in await connection.fetch(query, storable(key))]
+
+
+class KeyTraces(NamedTuple):
+    """What the tables that outlast a purge have of a key.
+
+    Attributes:
+        was_used: whether it has usage, or was ever suspended, as by a removal.
+        is_archived: whether the archive has a job with the key.
+        has_archive: whether the archive has any job.
+    """
+
+    was_used: bool
+    is_archived: bool
+    has_archive: bool
+
+
+# The index of the usage begins with the day, so the key is looked up for each day.
+_TRACES: Final = """
+SELECT EXISTS (SELECT FROM tidelog.audit WHERE target = $2) OR EXISTS (
+        SELECT FROM (SELECT min(window_start), max(window_start) FROM tidelog.usage_by_day) AS days,
+            generate_series(days.min, days.max, '24 hours') AS day,
+            LATERAL (
+                SELECT FROM tidelog.usage_by_day WHERE window_start = day AND concurrency_key = $1 LIMIT 1
+            ) AS used
+    ),
+    EXISTS (SELECT FROM tidelog.jobs_archive WHERE concurrency_key = $1),
+    EXISTS (SELECT FROM tidelog.jobs_archive)
+"""
+
+
+async def traces(connection: Connection, key: str) -> KeyTraces:
+    """What is left of a key whose jobs were purged."""
+    [row] = await connection.fetch(_TRACES, storable(key), storable(f"{KEY_TARGET}{ALL_QUEUES}/{key}"))
+    return KeyTraces(*row)

@@ -3,17 +3,18 @@
 import asyncio
 import sys
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import open_tables, read_settings
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import ActorOption, JsonOption, duration_option
 from tidelog.cli.progress import ProgressBar
-from tidelog.runtime.connections import open_client, open_log
-from tidelog.util.formatting import first_few, plural, seconds
+from tidelog.runtime.connections import open_client
+from tidelog.util.formatting import first_few, plural
 from tidelog.util.shell import suggest
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 
     from tidelog.client.client import Client
     from tidelog.client.removal.outcome import TenantRemoval
-    from tidelog.settings import Settings
 
 _WAITS: Final = {"cancel": "Waiting for handlers to stop", "undo": "Waiting for undos"}
 
@@ -45,33 +45,30 @@ async def remove_tenant(
     have started without a key. Stop enqueueing for the tenant first. The log and the archive keep the
     payloads: see `tidelog erase`.
     """
-    settings = read_settings()
-    async with open_client(settings, reads=True) as client:
-        if dry_run or not yes:
-            plan = await client.remove_tenant(key, dry_run=True, timeout=timeout)
-            if dry_run and as_json:
-                print_json({**asdict(plan), "found": plan.found})
-                return
-            for line in _describe(plan):
-                (print_line if dry_run else print_message)(line)
-            if dry_run:
-                return
-            if plan.found:
-                await _confirm(key)
-        result = await _remove(client, key, actor, timeout)
-    remains = await _remains(settings, key)
+    async with open_client(read_settings(), reads=True) as client:
+        make_plan = partial(client.remove_tenant, key, dry_run=True, timeout=timeout)
+        if not dry_run and not yes:
+            await _confirm(await make_plan())
+        result = await (make_plan() if dry_run else _remove(client, key, actor, timeout))
+    if not result.is_known:
+        problem = f"The key {key!r} has no job, schedule, control or usage, and was never removed."
+        raise CommandFailed("NotFound", f"{problem} Check its spelling.")
     if as_json:
-        print_json({**asdict(result), "found": result.found, "remains": remains})
+        print_json({**asdict(result), "found": result.found})
         return
-    for line in (*_describe(result), *remains):
+    for line in (*_describe(result), *result.remains):
         print_line(line)
 
 
-async def _confirm(key: str) -> None:
-    """Raise unless the user agrees."""
+async def _confirm(plan: TenantRemoval) -> None:
+    """Show a plan that would remove something, and raise unless the user agrees."""
+    if not plan.found:
+        return
+    for line in _describe(plan):
+        print_message(line)
     if not sys.stdin.isatty():
         raise UsageError("Nothing was done. To remove the tenant without a terminal, add --yes.")
-    print_message(f"Remove the tenant {key!r}? This cannot be undone. [y/N]")
+    print_message(f"Remove the tenant {plan.key!r}? This cannot be undone. [y/N]")
     if (await _read_line()).strip().lower() not in {"y", "yes"}:
         raise CommandFailed("Aborted", "Nothing was done.")
 
@@ -112,7 +109,7 @@ async def _remove(client: Client, key: str, actor: str, timeout: float) -> Tenan
 def _describe(removal: TenantRemoval) -> Iterator[str]:
     """A plan or a result, in sentences."""
     if not removal.found:
-        yield f"Nothing was found for {removal.key!r}: no job, schedule or control. Check its spelling."
+        yield f"The tenant {removal.key!r} has no job, schedule or control left."
     elif removal.phase == "plan":
         yield from _describe_plan(removal)
     else:
@@ -137,7 +134,7 @@ def _describe_plan(plan: TenantRemoval) -> Iterator[str]:
 
 
 def _describe_others(removal: TenantRemoval) -> Iterator[str]:
-    from tidelog_events.started_for import started_for_tag
+    from tidelog.client.removal.tenant import Tenant
 
     if removal.cancelled_children:
         yield f"Jobs without its key that end with their callers: {_named(removal.cancelled_children)}."
@@ -146,10 +143,11 @@ def _describe_others(removal: TenantRemoval) -> Iterator[str]:
     if removal.kept:
         yield f"Jobs that stay until the jobs of others no longer need them: {_named(removal.kept)}."
     if removal.other_keys:
-        tag = "=".join(started_for_tag(removal.key))
+        started, undoing = ("=".join(tag) for tag in Tenant(removal.key).tags)
         yield (
             f"Jobs that it has started with other keys, which stay: {_named(removal.other_keys)}. To remove "
-            f"them, run {suggest('cancel', tag=tag)}, and after their undos {suggest('purge', tag=tag)}."
+            f"them, run {suggest('cancel', tag=started)}, and after their undos "
+            f"{suggest('purge', tag=started)} and {suggest('purge', tag=undoing)}."
         )
     for schedule_id in removal.other_schedules:
         yield f"A schedule that it has put with another key stays: see {suggest('unschedule', schedule_id)}."
@@ -159,36 +157,3 @@ def _named(job_ids: Sequence[str]) -> str:
     from tidelog.client.removal.outcome import MAX_NAMED
 
     return first_few(job_ids) + (" at least" if len(job_ids) >= MAX_NAMED else "")
-
-
-async def _remains(settings: Settings, key: str) -> list[str]:
-    """What the log, the archive and the other tables still hold."""
-    async with open_log(settings) as log:
-        topic = settings.topics.transitions
-        retention = (await log.describe_topics([topic]))[topic].retention_seconds
-    how_long = "forever" if retention is None else f"for {seconds(retention)}"
-    return [
-        f"The log keeps the events of its jobs {how_long}, with payloads, outputs and errors.",
-        await _archive(settings, key),
-        "The table of usage keeps its totals for the last invoice, and the audit keeps this removal.",
-        "To make the values unreadable that a data key has encrypted, run `tidelog erase DATA_KEY` now.",
-    ]
-
-
-async def _archive(settings: Settings, key: str) -> str:
-    """The projectors decide what is archived, and their settings may differ from ours."""
-    from tidelog_events.errors import TidelogError
-    from tidelog_projections.read import archive
-    from tidelog_projections.read.jobs import JobFilter
-
-    try:
-        async with open_tables(settings) as tables:
-            if not (await tables.read(archive.page, JobFilter(), limit=1)).jobs:
-                return "The archive is empty."
-            own = await tables.read(archive.page, JobFilter(concurrency_key=key), limit=1)
-    except TidelogError:
-        return "The archive could not be read. If it is on, it keeps the purged jobs, with their payloads."
-    if not own.jobs:
-        return "The archive has no job with its key, but may have jobs that it has started without one."
-    listing = suggest("jobs", archived=True, concurrency_key=key)
-    return f"The archive keeps its jobs, with their payloads, until you delete these rows: see {listing}."

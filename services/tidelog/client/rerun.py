@@ -23,7 +23,7 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import EnqueueReply, Result
 from tidelog_events.specs import JobSpec
-from tidelog_events.started_for import STARTED_FOR, started_for_in, with_started_for
+from tidelog_events.started_for import PASSED_ON, started_for_in, with_started_for
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.undos import Undos
 from tidelog_events.wire import Tag, Tags
@@ -81,7 +81,7 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
 
 def _within_limit(tags: Sequence[Tag], concurrency_key: str | None) -> Tags:
     """The first tags, and in any case the one that says for which key the job was started."""
-    counted = Tags(tag for tag in tags if tag[0] != STARTED_FOR)[:MAX_TAGS]
+    counted = Tags(tag for tag in tags if tag[0] not in PASSED_ON)[:MAX_TAGS]
     return with_started_for(Tags(counted), concurrency_key, started_for_in(tags))
 
 

@@ -5,7 +5,16 @@ from contextlib import suppress
 
 import pytest
 
-from tidelog import App, GiveUp, InvalidCommand, JobContext, StrictContext, TenantNotRemoved, Workflow
+from tidelog import (
+    App,
+    GiveUp,
+    InvalidCommand,
+    JobContext,
+    Schedule,
+    StrictContext,
+    TenantNotRemoved,
+    Workflow,
+)
 from tidelog.testing import Harness, SyncHarness
 
 pytestmark = pytest.mark.usefixtures("read_model")
@@ -31,6 +40,20 @@ async def refund() -> None:
 @app.job("order")
 async def order(ctx: StrictContext) -> None:
     await ctx.on_cancel("charge", refund.job())
+    await ctx.sleep("delivery", 86_400)
+
+
+@app.job("approve-refund")
+async def approve_refund(ctx: JobContext, how: str) -> None:
+    if how == "enqueue":
+        await ctx.client.enqueue(approve_refund.job("follow-up"), delay=10)
+    else:
+        ctx.follow_up(refund.job(), delay=86_400 if how == "tomorrow" else 10)
+
+
+@app.job("large-order")
+async def large_order(ctx: StrictContext, how: str) -> None:
+    await ctx.on_cancel("charge", approve_refund.job(how))
     await ctx.sleep("delivery", 86_400)
 
 
@@ -116,10 +139,71 @@ async def test_the_undos_of_a_suspended_tenant_run_but_not_its_backlog(h):
 async def test_a_misspelt_key_finds_and_changes_nothing(h):
     await h.enqueue(mail.job("ann"), delay=60, **ACME)
     before = h.transitions()
-    assert not (await h.remove_tenant("Acme")).found
+    assert not (await h.remove_tenant("Acme")).is_known
     with pytest.raises(InvalidCommand):
         await h.remove_tenant("")
     assert h.transitions() == before
+
+
+async def test_a_tenant_that_was_idle_or_removed_is_known_and_hears_what_remains(h):
+    await h.call(mail.job("ann"), **ACME)
+    await h.advance(2 * 86_400)
+    await h.set_key("default", "globex", limit=5)
+    await h.remove_tenant("globex")
+    for key in ("acme", "globex"):
+        result = await h.remove_tenant(key)
+        assert (result.found, result.is_known) == (False, True)
+        assert "jobs forever" in result.remains[0]
+
+
+async def test_two_removals_at_once_both_succeed(h, monkeypatch):
+    await h.put_schedule(Schedule("default/digest", "0 8 * * *", mail.job("digest"), **ACME))
+    await h.enqueue(order.job(), **ACME)
+    await h.run_due()
+    request = h.client.command_channel.request
+
+    async def request_in_turns(sent):
+        await asyncio.sleep(0)
+        return await request(sent)
+
+    monkeypatch.setattr(h.client.command_channel, "request", request_in_turns)
+    await asyncio.gather(h.remove_tenant("acme"), h.remove_tenant("acme"))
+    assert (h.jobs(), h.schedules(), ran) == ([], [], ["refund"])
+    assert not (await h.remove_tenant("acme")).found
+
+
+@pytest.mark.parametrize("how", ["follow-up", "enqueue"])
+async def test_the_jobs_that_an_undo_starts_finish_too(h, how):
+    await h.enqueue(large_order.job(how), **ACME)
+    await h.enqueue(mail.job("backlog"), delay=5, **ACME)
+    await h.run_due()
+    await h.remove_tenant("acme")
+    assert (h.jobs(), ran) == ([], ["refund"])
+
+
+async def test_a_failed_job_of_an_undo_is_not_purged(h):
+    await h.enqueue(large_order.job("enqueue"), **ACME)
+    await h.run_due()
+    bank["is_down"] = True
+    error = await refusal(h)
+    assert (error.obstacle, error.ids) == ("failed", (h.jobs(queue="bank")[0].job_id,))
+    bank["is_down"] = False
+    await h.requeue(error.ids[0])
+    await h.remove_tenant("acme")
+    assert (h.jobs(), ran) == ([], ["refund"])
+
+
+async def test_the_late_job_of_an_earlier_undo_stops_the_removal_until_it_is_cancelled(h):
+    order_id = await h.enqueue(large_order.job("tomorrow"), **ACME)
+    await h.run_due()
+    await h.cancel(order_id)
+    await h.run_due()
+    error = await refusal(h)
+    assert (error.obstacle, error.ids) == ("undoing", (h.jobs(queue="bank")[0].job_id,))
+    assert "`tidelog cancel --tag tidelog.undo-for=acme`" in str(error)
+    await h.client.jobs(tags=["tidelog.undo-for=acme"]).cancel()
+    await h.remove_tenant("acme")
+    assert (h.jobs(), ran) == ([], [])
 
 
 async def test_a_repeated_enqueue_does_not_do_the_work_of_a_removed_job_again(h):

@@ -125,8 +125,9 @@ class Shop:
         if seconds == 4 and ctx.attempt == 1:
             raise ConnectionError(name)
         if seconds == LATER:
-            ctx.follow_up(self.work.job(f"{name}.survey", []), delay=LATER)
-        self.undone.add(name)
+            ctx.follow_up(self.undo.job(name, 0), delay=5)
+        else:
+            self.undone.add(name)
 
     async def fill(self, h, random):
         for tenant in TENANTS:

@@ -1,5 +1,6 @@
 """`Starter`: the running job, as far as it passes something on to the jobs that its handler starts."""
 
+import re
 from collections.abc import Sequence
 from contextvars import ContextVar
 from itertools import count
@@ -9,6 +10,7 @@ from tidelog.values.cipher import Cipher
 from tidelog.values.envelope import Key
 from tidelog_events.replies import Grant
 from tidelog_events.started_for import tag_to_pass_on
+from tidelog_events.undos import UNDO_CALL
 from tidelog_events.wire import Tag
 
 _numbers: Final = count()
@@ -35,8 +37,10 @@ class Starter:
 
     @property
     def tag(self) -> Tag | None:
-        """The tag for the jobs that do not get its concurrency key."""
-        return tag_to_pass_on(self._grant.concurrency_key, self._grant.tags)
+        """The tag that says for which concurrency key it starts jobs."""
+        grant = self._grant
+        is_undo = bool(grant.caller and re.match(UNDO_CALL, grant.caller.name))
+        return tag_to_pass_on(grant.concurrency_key, grant.tags, is_undo=is_undo)
 
     def is_member_of(self, batch_id: str) -> bool:
         """Whether the job is a member of this batch."""

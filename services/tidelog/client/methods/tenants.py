@@ -5,15 +5,17 @@ from datetime import timedelta
 
 from tidelog.client.building.checking import check_command
 from tidelog.client.building.starter import current_starter
+from tidelog.client.freshness import Writes
 from tidelog.client.methods.base import access_to_jobs
 from tidelog.client.methods.key_control import KeyMethods
 from tidelog.client.methods.schedules import ScheduleMethods
 from tidelog.client.removal.outcome import TenantRemoval, called_by_own_job
 from tidelog.client.removal.phases import Removal
+from tidelog.client.removal.remains import with_remains
+from tidelog.client.removal.tenant import Tenant
 from tidelog_events.commands import PauseKey
 from tidelog_events.identity import ALL_QUEUES, JobId
 from tidelog_events.spellings import in_seconds
-from tidelog_events.started_for import started_for_tag
 
 
 class TenantMethods(KeyMethods, ScheduleMethods):
@@ -34,7 +36,8 @@ class TenantMethods(KeyMethods, ScheduleMethods):
         these jobs have started without a key. After an error or an interruption, repeat the call.
 
         The log and the archive keep the jobs, with their payloads, and the audit and the table of usage keep
-        the key. Afterwards, `erase` makes the values unreadable that were encrypted with a data key.
+        the key, as `remains` in the result says. Afterwards, `erase` makes the values unreadable that were
+        encrypted with a data key. If `is_known` is False, check the spelling of the key.
 
         Args:
             key: the tenant's concurrency key. Stop enqueueing jobs with it beforehand.
@@ -50,11 +53,12 @@ class TenantMethods(KeyMethods, ScheduleMethods):
         """
         check_command(PauseKey, actor=actor, queue=ALL_QUEUES, concurrency_key=key, partition=0)
         starter = current_starter(self._dispatcher.starter)
-        if starter is not None and starter.tag == started_for_tag(key):
+        if starter is not None and starter.tag in Tenant(key).tags:
             raise called_by_own_job(key)
         access = access_to_jobs(self, in_seconds(timeout))
         removal = Removal(key, self, access, actor, on_progress, self._first_reason)
-        return await removal.run(dry_run=dry_run)
+        result = await removal.run(dry_run=dry_run)
+        return await with_remains(result, await access.showing(Writes.NONE), self._log_retention)
 
     async def _first_reason(self, job_id: JobId) -> str:
         return "" if self._explain is None else f"{job_id}: {(await self._explain(job_id)).sentence}"

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from tidelog.client.reading import ReadModel
 from tidelog.client.removal.tenant import Tenant
 from tidelog_events.identity import JobId
+from tidelog_events.started_for import is_started_by_undo
 from tidelog_events.states import REQUEUEABLE_STATES, DependencyMode, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.read.job_traits import Trait
@@ -34,7 +35,8 @@ class Bystanders:
 
     async def add(self, model: ReadModel, jobs: list[JobSummary]) -> None:
         """Look at some jobs of the tenant, in any states."""
-        live = {job.job_id: job for job in jobs if not job.state.is_terminal and not job.cancel_requested}
+        ordinary = (job for job in jobs if not job.cancel_requested and not is_started_by_undo(job.tags))
+        live = {job.job_id: job for job in ordinary if not job.state.is_terminal}
         ending = live.keys() - await model.having(Trait.UNDO, live)
         ending |= await self._add_children(model, [job_id for job_id in ending if live[job_id].attempt])
         while ending:

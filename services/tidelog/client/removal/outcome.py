@@ -7,6 +7,7 @@ from typing import Final, Literal, TypeAlias
 from tidelog.util.formatting import first_few, plural
 from tidelog.util.shell import suggest
 from tidelog_events.errors import TidelogError
+from tidelog_events.started_for import UNDO_FOR, started_for_tag
 
 MAX_NAMED: Final = 100
 """How many jobs a list in a `TenantRemoval` names."""
@@ -36,6 +37,9 @@ class TenantRemoval:
         cancelled_children: jobs of others that end because their caller is a job of the tenant.
         released: jobs of others that no longer wait for the tenant's jobs, as a dependent or a batch with the
             mode OnAnyTerminal, or in the line of an order key.
+        is_known: whether the key was `found`, has usage, or was removed before. If not, it may be misspelt.
+            It is set when the call ends.
+        remains: after a removal, sentences that say what the log, the archive and other tables still hold.
     """
 
     key: str
@@ -52,10 +56,12 @@ class TenantRemoval:
     other_schedules: tuple[str, ...] = ()
     cancelled_children: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
+    is_known: bool = True
+    remains: tuple[str, ...] = ()
 
     @property
     def found(self) -> bool:
-        """Whether the key had a job, a schedule or a control. If not, it may be misspelt."""
+        """Whether the key had a job, a schedule or a control."""
         return bool(self.jobs or self.schedules or self.controls)
 
 
@@ -66,7 +72,7 @@ class TenantNotRemoved(TidelogError):
         obstacle: `"own-job"` if a job of the tenant has made the call, `"declared"` if code declares one of
             its schedules, `"needed"` if a job of somebody else would fail, `"arriving"` if jobs keep
             arriving, `"running"` if handlers do not stop, `"undoing"` if undos do not end, and `"failed"` if
-            an undo has failed.
+            an undo, or a job that it has started, has failed.
         ids: the first 100 jobs or schedules that are in the way.
     """
 
@@ -130,16 +136,18 @@ def undos_do_not_end(key: str, ids: Sequence[str], timeout: float, why: str) -> 
     problem = (
         f"For {timeout:g} s, none of these undos and compensating jobs has ended: {first_few(ids)}. "
         f"{why or 'Each needs a worker, and a queue that is not paused.'} "
-        "If an undo is slow or waits for a retry, allow a longer timeout."
+        "If an undo is slow or waits for a retry, allow a longer timeout. If undos have started jobs that "
+        f"need not run, cancel these with {suggest('cancel', tag=f'{UNDO_FOR}={started_for_tag(key)[1]}')}."
     )
     return TenantNotRemoved(key, "undoing", problem, ids)
 
 
 def undos_have_failed(key: str, ids: Sequence[str]) -> TenantNotRemoved:
-    """The error for dead letters whose undos have not succeeded."""
+    """The error for dead letters whose undos have not succeeded, or that an undo has started."""
     problem = (
-        f"The undos of {plural(len(ids), 'job')} have failed or cannot run: {first_few(ids)}. "
-        f"{suggest('steps', ids[0])} shows them. Repair the cause, or give the undos up with "
+        f"A failure has stopped the undoing at {plural(len(ids), 'job')}: {first_few(ids)}. "
+        f"{suggest('why', ids[0])} names the cause. Repair it, and if an undo has started the job, run "
+        f"{suggest('requeue', ids[0])}. Or give the job up with "
         f"{suggest('purge', ids[0], drop_undos=True)}."
     )
     return TenantNotRemoved(key, "failed", problem, ids)

@@ -1,8 +1,8 @@
 """Removes a tenant (docs/how-to/tenants.md#remove-a-tenant).
 
-A suspension holds all jobs of a key, and so also those that *compensate*: the undos, and the cancelled jobs
-that call them. So the key is resumed for these, but only while the tenant has no *ordinary* job, which is any
-other that has not ended.
+A suspension holds all jobs of a key, and so also those that *compensate*: the undos, the jobs that they
+start, and the cancelled jobs that call them. So the key is resumed for these, but only while the tenant has
+no *ordinary* job, which is any other that has not ended.
 
     plan -> suspend -> stop -> cancel dead letters -> compensate -> purge -> end the controls
                ^                                          |           |
@@ -28,9 +28,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
 from tidelog.client.building.ids import new_id
+from tidelog.client.errors import ScheduleNotFound
 from tidelog.client.freshness import Writes
-from tidelog.client.lists.bulk_actions import CANCEL, PURGE, BulkResult
-from tidelog.client.lists.bulk_run import BulkRun
+from tidelog.client.lists.bulk_actions import CANCEL, PURGE, BulkAction, BulkResult
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.cancelling import Cancellation
 from tidelog.client.lists.list_access import ListAccess
@@ -45,13 +45,14 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import ALL_QUEUES, JobId, actor_of, application_in
 from tidelog_events.replies import Result
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.started_for import is_started_by_undo
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _PAUSES: Final = (0.05, 1.0)
 """The first and the longest pause between two looks at the tenant's jobs, in seconds."""
 _MAX_ARRIVALS: Final = 10
-"""After so many rounds of new jobs that no undo explains, somebody still enqueues for the tenant."""
+"""After so many rounds of new jobs, somebody still enqueues for the tenant."""
 _ARRIVAL_SECONDS: Final = 1.0
 """After such a round, no further job may arrive for this long."""
 _LAST_SECONDS: Final = 5.0
@@ -84,7 +85,7 @@ class _LiveJobs:
     Attributes:
         has_uncancelled: whether an ordinary job has not been cancelled yet.
         stopping: the ordinary jobs that were asked to stop, and whose handlers may still run.
-        undos: the undos, and the jobs that they have called.
+        undos: the undos, and the jobs that they have started.
         compensating: the cancelled jobs whose handlers never run again.
     """
 
@@ -118,7 +119,7 @@ class Removal:
         self._key = key
         self._tenant = Tenant(key)
         self._controls = controls
-        self._access = access
+        self._access = replace(access, also_spares=lambda job: is_started_by_undo(job.tags))
         self._timeout = access.timeout
         self._actor = actor
         self._on_progress = on_progress
@@ -129,7 +130,6 @@ class Removal:
         self._compensating: set[JobId] = set()
         self._cancelled_dead_letters: set[JobId] = set()
         self._arrivals = 0
-        self._has_undo_ended = False  # since the last cancel
 
     async def run(self, *, dry_run: bool) -> TenantRemoval:
         """Make the plan, and carry it out unless it is a dry run. Any failure leaves the key suspended."""
@@ -268,7 +268,8 @@ class Removal:
         """Returns whether there were any."""
         schedule_ids = self._own_schedules(await (await self._current_model()).schedules())
         for schedule_id in schedule_ids:
-            await self._controls.remove_schedule(schedule_id, actor=self._actor, timeout=self._timeout)
+            with suppress(ScheduleNotFound):  # another removal was quicker
+                await self._controls.remove_schedule(schedule_id, actor=self._actor, timeout=self._timeout)
         self._report(phase="cancel", schedules=tuple(sorted({*self._result.schedules, *schedule_ids})))
         return bool(schedule_ids)
 
@@ -286,17 +287,14 @@ class Removal:
             if not job.cancel_requested:
                 self._result = replace(self._result, cancelled=self._result.cancelled + 1)
 
-        for filters in self._tenant.filters(LIVE_STATES):
+        for filters in await self._tenant.lists(await self._access.showing(Writes.NONE), LIVE_STATES):
             cancellation = Cancellation(self._access, filters, self._actor, f"{self._bulk_id}-", count)
             cancellation.begin(BulkSnapshot.take(CANCEL.name, filters, await self._access.positions()))
             async for _ in cancellation.run(BulkResult()):
                 self._report(phase="cancel", waiting_for=0)
 
     async def _note_arrivals(self) -> None:
-        """Count a round of new jobs, unless an undo may have started them. Raises if there are too many."""
-        if self._has_undo_ended:
-            self._has_undo_ended = False
-            return
+        """Count a round of new jobs. Raises if there are too many."""
         self._arrivals += 1
         if self._arrivals >= _MAX_ARRIVALS:
             raise outcome.jobs_keep_arriving(self._key)
@@ -305,22 +303,23 @@ class Removal:
     # 4. The dead letters
 
     async def _cancel_dead_letters(self) -> list[JobId]:
-        """Cancel each one once. Returns those whose undos have failed since. Engines refuse the others."""
+        """Cancel each one once. Engines refuse those without undos.
+
+        Returns those whose undos have failed since, and those that an undo has started.
+        """
         failed: list[JobId] = []
         model = await self._current_model()
         async for jobs in self._tenant.pages(model, REQUEUEABLE_STATES):
             tried = self._cancelled_dead_letters.intersection(job.job_id for job in jobs)
             failed += sorted(tried & self._compensating)
+            failed += [job.job_id for job in jobs if is_started_by_undo(job.tags)]
             new, _ = await self._access.spare(CANCEL, [job for job in jobs if job.job_id not in tried])
-            for job, result in zip(new, await self._send_cancels(new), strict=True):
+            for job, result in zip(new, await self._send(CANCEL, new), strict=True):
                 if result is not Result.CHANGED:
                     self._cancelled_dead_letters.add(job.job_id)
                 if result in CANCEL.done:
                     self._compensating.add(job.job_id)
         return failed
-
-    async def _send_cancels(self, jobs: list[JobSummary]) -> list[Result]:
-        return await self._access.send(CANCEL, jobs, self._actor, f"{self._bulk_id}-")
 
     # 5. The undos
 
@@ -339,7 +338,6 @@ class Removal:
             await self._access.reads.sleep(pauses.take())
             live = await self._look()
             if await self._has_one_ended(set(awaited).difference(live.compensation)):
-                self._has_undo_ended = True
                 pauses = Backoff(*_PAUSES)
                 deadline = self._seconds() + self._timeout
         return True
@@ -368,8 +366,8 @@ class Removal:
     async def _purge(self) -> bool:
         """Purge the jobs, which have all ended. False if others have arrived meanwhile."""
         began = await self._access.positions()
-        for filters in self._tenant.filters():
-            await self._purge_list(filters)
+        async for jobs in self._tenant.pages(await self._access.showing(Writes.NONE)):
+            await self._purge_page([job for job in jobs if job.state.is_terminal])
         left = await self._await_deletions()
         model = await self._current_model()
         schedules = await model.schedules()
@@ -380,17 +378,11 @@ class Removal:
         self._report(kept=tuple(job.job_id for job in left[:MAX_NAMED]))
         return True
 
-    async def _purge_list(self, filters: JobFilter) -> None:
-        before = self._result.purged
-
-        def report(so_far: BulkResult) -> None:
-            self._report(phase="purge", waiting_for=0, purged=before + so_far.done)
-
-        run = BulkRun(
-            PURGE, self._access, filters, actor=self._actor, bulk_id=self._bulk_id, on_progress=report
-        )
-        skipped = (await run.run()).skipped
-        if refused := [job_id for job_id, result in skipped if result is Result.NOT_PURGEABLE]:
+    async def _purge_page(self, jobs: list[JobSummary]) -> None:
+        results = await self._send(PURGE, jobs)
+        self._report(phase="purge", waiting_for=0, purged=self._result.purged + results.count(Result.PURGED))
+        pairs = zip(jobs, results, strict=True)
+        if refused := [job.job_id for job, result in pairs if result is Result.NOT_PURGEABLE]:
             raise outcome.undos_have_failed(self._key, refused)
 
     async def _await_deletions(self) -> list[JobSummary]:
@@ -454,8 +446,11 @@ class Removal:
         After a failed attempt it still waits for its retry, though. A second cancel ends that wait.
         """
         waiting = [job for job in cancelled if job.state is not JobState.LEASED]
-        await self._send_cancels([job for job in waiting if job.job_id not in self._compensating])
+        await self._send(CANCEL, [job for job in waiting if job.job_id not in self._compensating])
         self._compensating.update(job.job_id for job in waiting)
+
+    async def _send(self, action: BulkAction, jobs: list[JobSummary]) -> list[Result]:
+        return await self._access.send(action, jobs, self._actor, f"{self._bulk_id}-")
 
     def _seconds(self) -> float:
         return self._access.reads.seconds()

@@ -1,14 +1,14 @@
 """`Tenant`: which jobs and schedules belong to a concurrency key."""
 
-from collections.abc import AsyncIterator, Iterable
-from dataclasses import replace
+from collections.abc import AsyncIterator, Collection
+from itertools import batched
 
 from tidelog.client.reading import ReadModel
 from tidelog_events.schedule_record import ScheduleView
-from tidelog_events.started_for import started_for_tag
+from tidelog_events.started_for import PASSED_ON, started_for_tag
 from tidelog_events.states import JobState
 from tidelog_postgres.paging import MAX_PAGE
-from tidelog_projections.read.jobs import JobFilter, JobOrder, JobSummary
+from tidelog_projections.read.jobs import MAX_SCANNED, JobFilter, JobOrder, JobSummary
 
 
 class Tenant:
@@ -16,7 +16,7 @@ class Tenant:
 
     def __init__(self, key: str) -> None:
         self.key = key
-        self._tag = started_for_tag(key)
+        self.tags = [(name, started_for_tag(key)[1]) for name in PASSED_ON]
 
     def owns(self, item: JobSummary | ScheduleView) -> bool:
         """Whether a job or a schedule is removed with the tenant."""
@@ -25,39 +25,52 @@ class Tenant:
         return item.concurrency_key == self.key
 
     def has_started(self, item: JobSummary | ScheduleView) -> bool:
-        """Whether one of its jobs has started a job or a schedule, and has not passed the key on."""
-        return self._tag in item.tags
-
-    def filters(self, states: Iterable[JobState] = ()) -> tuple[JobFilter, JobFilter]:
-        """The two lists of its jobs. That without a key comes first, because no suspension holds it."""
-        wanted = tuple(sorted(states))
-        return (
-            JobFilter(states=wanted, any_tag=((self._tag,),), lacks_concurrency_key=True),
-            JobFilter(states=wanted, concurrency_key=self.key),
-        )
+        """Whether a tag says that one of its jobs has started a job or a schedule."""
+        return any(tag in item.tags for tag in self.tags)
 
     async def pages(
-        self, model: ReadModel, states: Iterable[JobState] = ()
+        self, model: ReadModel, states: Collection[JobState] = tuple(JobState)
     ) -> AsyncIterator[list[JobSummary]]:
-        """Its jobs in some states, or all of them."""
-        for filters in self.filters(states):
-            async for jobs in _pages(model, filters):
-                yield jobs
+        """Its jobs in some states."""
+        async for jobs in self._pages_without_key(model, states):
+            yield jobs
+        # Jobs mostly move forward in a list, so in this order one that changes is still found.
+        filters = JobFilter(states=tuple(states), concurrency_key=self.key, order=JobOrder.EARLIEST)
+        after = None
+        while True:
+            page = await model.page(filters, limit=MAX_PAGE, after=after)
+            if page.jobs:
+                yield page.jobs
+            if (after := page.after) is None:
+                return
+
+    async def lists(self, model: ReadModel, states: Collection[JobState]) -> list[JobFilter]:
+        """Filters for its jobs. Those without a key come first, because no suspension holds them."""
+        job_ids = [job.job_id async for jobs in self._pages_without_key(model, states) for job in jobs]
+        parts = batched(job_ids, MAX_SCANNED, strict=False)
+        without_key = [JobFilter(states=tuple(states), job_ids=part) for part in parts]
+        return [*without_key, JobFilter(states=tuple(states), concurrency_key=self.key)]
 
     async def started_with_other_keys(self, model: ReadModel) -> AsyncIterator[JobSummary]:
         """The jobs that were started for it, but belong to another key."""
-        async for jobs in _pages(model, JobFilter(any_tag=((self._tag,),))):
+        async for jobs in self._tagged_pages(model, tuple(JobState)):
             for job in jobs:
                 if not self.owns(job):
                     yield job
 
+    async def _pages_without_key(
+        self, model: ReadModel, states: Collection[JobState]
+    ) -> AsyncIterator[list[JobSummary]]:
+        async for jobs in self._tagged_pages(model, states):
+            if without_key := [job for job in jobs if job.concurrency_key is None]:
+                yield without_key
 
-async def _pages(model: ReadModel, filters: JobFilter) -> AsyncIterator[list[JobSummary]]:
-    """The earliest come first. Jobs mostly move forward in a list, so one that changes is still found."""
-    after = None
-    while True:
-        page = await model.page(replace(filters, order=JobOrder.EARLIEST), limit=MAX_PAGE, after=after)
-        if page.jobs:
-            yield page.jobs
-        if (after := page.after) is None:
-            return
+    async def _tagged_pages(
+        self, model: ReadModel, states: Collection[JobState]
+    ) -> AsyncIterator[list[JobSummary]]:
+        """A list with a frequent tag would scan the jobs of all tenants, so this goes by the ids."""
+        for tag in self.tags:
+            after = ""
+            while job_ids := await model.tagged(tag, states, after):
+                yield await model.among(JobFilter(states=tuple(states)), job_ids)
+                after = job_ids[-1]
