@@ -154,6 +154,7 @@ async def test_a_tenant_that_was_idle_or_removed_is_known_and_hears_what_remains
         result = await h.remove_tenant(key)
         assert (result.found, result.is_known) == (False, True)
         assert "jobs forever" in result.remains[0]
+        assert "groups of failures" in " ".join(result.remains)
 
 
 async def test_two_removals_at_once_both_succeed(h, monkeypatch):

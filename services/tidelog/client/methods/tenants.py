@@ -58,7 +58,9 @@ class TenantMethods(KeyMethods, ScheduleMethods):
         access = access_to_jobs(self, in_seconds(timeout))
         removal = Removal(key, self, access, actor, on_progress, self._first_reason)
         result = await removal.run(dry_run=dry_run)
-        return await with_remains(result, await access.showing(Writes.NONE), self._log_retention)
+        model = await access.showing(Writes.NONE)
+        has_large_values = self.large_values is not None
+        return await with_remains(result, model, self._log_retention, has_large_values=has_large_values)
 
     async def _first_reason(self, job_id: JobId) -> str:
         return "" if self._explain is None else f"{job_id}: {(await self._explain(job_id)).sentence}"

@@ -13,7 +13,11 @@ from tidelog_projections.read.keys import KeyTraces
 
 
 async def with_remains(
-    result: TenantRemoval, model: ReadModel, log_retention: Callable[[], Awaitable[float | None]]
+    result: TenantRemoval,
+    model: ReadModel,
+    log_retention: Callable[[], Awaitable[float | None]],
+    *,
+    has_large_values: bool,
 ) -> TenantRemoval:
     """Complete the result of a removal, or of a dry run."""
     try:
@@ -23,13 +27,16 @@ async def with_remains(
     is_known = result.found or traces is None or traces.was_used or traces.is_archived
     if result.phase != "done" or not is_known:
         return replace(result, is_known=is_known)
-    remains = (
+    remains = [
         f"The log keeps the events of its jobs {await _how_long(log_retention)}, with all their values.",
         _archive(result.key, traces),
         "The table of usage keeps its totals for the last invoice, and the audit keeps the key and job ids.",
-        "To make the values unreadable that a data key has encrypted, run `tidelog erase DATA_KEY` now.",
-    )
-    return replace(result, remains=remains)
+        "The groups of failures keep the first line of each error for at least 14 days, in a shortened form.",
+    ]
+    if has_large_values:
+        remains.append("Large values are deleted after TIDELOG_LARGE_VALUES_GRACE, unless they are archived.")
+    remains.append("To make values unreadable that a data key has encrypted, run `tidelog erase DATA_KEY`.")
+    return replace(result, remains=tuple(remains))
 
 
 async def _how_long(log_retention: Callable[[], Awaitable[float | None]]) -> str:
