@@ -117,6 +117,18 @@ async def test_each_log_tells_when_a_record_has_arrived(house):
 
 
 @on_every_log
+async def test_a_short_wait_after_a_stall_does_not_prove_that_the_log_was_drained(house):
+    reader = await house.log.reader({TopicPartition(house.topics.commands, 0): 0})
+    while reader.drained_at < 0:
+        await reader.read(max_records=1, timeout=0.01)
+    stalled_at = asyncio.get_running_loop().time()
+    await asyncio.sleep(0.3)  # the stall, after which a reader's idea of the end is outdated
+    assert not await reader.read(max_records=1, timeout=0.001)
+    assert reader.drained_at <= stalled_at
+    await reader.close()
+
+
+@on_every_log
 async def test_each_reader_tells_when_it_has_waited_at_the_end(house):
     await house.send(enqueue("q/a"), enqueue("q/b"))
     reader = await house.log.reader({TopicPartition(house.topics.commands, 0): 0})

@@ -152,6 +152,7 @@ class KafkaReader(Reader):
         offsets: Mapping[TopicPartition, int],
         isolation: Isolation,
     ) -> None:
+        super().__init__()
         self._connection = connection
         self._lookup = lookup
         self._client = client
