@@ -208,12 +208,24 @@ async def test_an_engine_that_is_behind_is_named_instead_of_the_workers(session,
         patched.setattr(asking, "_BEHIND_SECONDS", 0.05)
         patched.setattr(RecordDecider, "decide_records", decide_late)
         try:
-            await session.send("mail", "report", "w", outcomes=[{"job_id": job.job_id, "outcome": "success"}])
+            await session.send("mail", "report", "w", outcomes=[{"job_id": job.job_id, "outcome": "Success"}])
             assert await session.codes(job_id) == ["engine_behind"]
         finally:
             has_caught_up.set()
     await session.client.enqueue("work", queue="mail")
     assert "engine_behind" not in await session.codes(job_id)
+
+
+async def test_a_job_that_has_ended_during_an_outage_did_not_run_so_long(local: LocalInstallation) -> None:
+    async with session_of(local) as session:
+        job = await session.run(await session.client.enqueue("work", queue="mail"))
+    async with session_of(local, engine=False) as session:
+        await session.report(job, "Success")
+        await asyncio.sleep(0.15)  # the outage, which must be longer than what counts as on time
+    async with session_of(local) as session:
+        await session.until(job.job_id, JobState.SUCCEEDED)
+        timeline = await session.client.timeline(job.job_id)
+    assert [part.kind for part in timeline.after] == ["running", "engine_behind"]
 
 
 async def test_without_an_engine_and_behind_the_log(local: LocalInstallation) -> None:

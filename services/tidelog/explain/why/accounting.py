@@ -83,6 +83,7 @@ class Span:
         lags: when the engine was behind. They are in order, and do not overlap.
         predecessor: the job whose event came directly before the job's release.
         older: set it if an older job with its unique key has held the job back.
+        end: set it to the job's last event, if the span stops where the last attempt begins.
         gap: set it if events are missing at the start or the end.
     """
 
@@ -95,6 +96,7 @@ class Span:
         self.lags: list[_Lag] = []
         self.predecessor: JobId | None = None
         self.older: OlderJob | None = None
+        self.end: events.Transition | None = None
         self.gap: Gap | None = None
         self._has_key: dict[JobId, bool] = {}
         self._leased: set[JobId] = set()
@@ -139,8 +141,8 @@ class Span:
             assert isinstance(lease, events.Leased)  # noqa: S101
             started_at = getattr(event, "started_at", None) or lease.at
             insort(self.events, replace(lease, at=started_at), key=attrgetter("at"))
-        if isinstance(event, events.AttemptEnd) and event.started_at and event.arrived_at:
-            insort(self.events, _LateReport(max(event.arrived_at, event.started_at)), key=attrgetter("at"))
+        if report := _late_report(event):
+            insort(self.events, report, key=attrgetter("at"))
         if isinstance(event, events.Leased) and event.extra:
             self._extra_lease_index = len(self.events)
         self.events.append(event)
@@ -164,11 +166,19 @@ class Span:
                 self.unknown_keys.add(job_id)
 
 
+def _late_report(event: events.Transition | None) -> _LateReport | None:
+    if isinstance(event, events.AttemptEnd) and event.started_at and event.arrived_at:
+        return _LateReport(max(event.arrived_at, event.started_at))
+    return None
+
+
 def account(span: Span, past: QueuePast, now: Instant) -> Timeline:
     """The timeline of a job. `past` is its queue when the span began."""
     books = _Books(span, past)
     for event in span.events:
         books.apply(event)
+    if report := _late_report(span.end):
+        books.apply(report)
     return books.close(
         max(now, span.job.updated_at) if span.job.terminal_at is None else span.job.terminal_at
     )

@@ -16,10 +16,12 @@ from tidelog.inspection.transactions import holding_jobs
 from tidelog.inspection.undecided import UndecidedWrites
 from tidelog.log.port import LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
-from tidelog.util.together import both
+from tidelog.util.together import both, meanwhile
 from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
+from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_events.transitions import Transition
 from tidelog_projections.read import queries
 from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
 from tidelog_projections.read.unique_keys import older_job
@@ -141,6 +143,16 @@ async def _explain(
 
 
 async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineState:
+    watch = UndecidedWrites(topics).outlast(log, Partition(commands.partition), _BEHIND_SECONDS)
+    async with meanwhile(watch) as is_behind:
+        state = await _state_in_group(log, topics, commands)
+        with suppress(LogError):  # the Kafka permission for reading `state` may be missing
+            if state is EngineState.PRESENT and await is_behind:
+                return EngineState.BEHIND
+    return state
+
+
+async def _state_in_group(log: Log, topics: Topics, commands: TopicPartition) -> EngineState:
     try:
         groups = await log.groups(topics.engine_group)
     except LogError:  # the Kafka permission for describing groups may be missing
@@ -148,17 +160,10 @@ async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineS
     for group in groups:
         if group.name == topics.engine_group:
             if any(commands in member.partitions for member in group.members):
-                return await _present_engine(log, topics, Partition(commands.partition))
+                return EngineState.PRESENT
             if group.members and not group.is_stable:
                 return EngineState.REBALANCING
     return EngineState.ABSENT
-
-
-async def _present_engine(log: Log, topics: Topics, partition: Partition) -> EngineState:
-    with suppress(LogError):  # the Kafka permission for reading `state` may be missing
-        if await UndecidedWrites(topics).outlast(log, partition, _BEHIND_SECONDS):
-            return EngineState.BEHIND
-    return EngineState.PRESENT
 
 
 async def ask_timeline(
@@ -191,11 +196,23 @@ async def _timeline(
 
 async def _fill_span(log: Log, topics: Topics, extent: JobExtent, span: Span) -> tuple[Sequence, Instant]:
     """Fill the span, and set its gap. Returns the sequence and time of the first event that was read."""
+    job, deadline = extent.job, asyncio.get_running_loop().time() + MAX_SECONDS
+    source = TopicPartition(topics.transitions, job.partition)
+    first = await _add_events(log, source, extent, span, deadline)
+    if span.gap is None and job.state.is_terminal and job.sequence != extent.last:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                span.end = await _last_event(log, source, job)
+    return first
+
+
+async def _add_events(
+    log: Log, source: TopicPartition, extent: JobExtent, span: Span, deadline: float
+) -> tuple[Sequence, Instant]:
     sequence, since = extent.job.enqueue_sequence, extent.due or extent.job.enqueued_at
-    source = TopicPartition(topics.transitions, extent.job.partition)
     first: Position | None = None
     try:
-        async with asyncio.timeout(MAX_SECONDS):
+        async with asyncio.timeout_at(deadline):
             [begin] = await offsets_at(log, source, [since])
             offsets = range(begin - LEAD_IN, await log.end_offset(source))
             async with aclosing(
@@ -217,3 +234,17 @@ async def _fill_span(log: Log, topics: Topics, extent: JobExtent, span: Span) ->
         span.gap = span.gap or "retention"
         return sequence, since
     return first.sequence, first.at
+
+
+async def _last_event(log: Log, source: TopicPartition, job: JobRecord) -> Transition | None:
+    """Look up the event that has ended a job, without the events of a long attempt before it."""
+    [begin] = await offsets_at(log, source, [job.updated_at])
+    offsets, key = range(begin, await log.end_offset(source)), job.job_id.encode()
+    async with aclosing(read_span(log, source, offsets, lambda each: each.key == key, MAX_RECORDS)) as parts:
+        async for part in parts:
+            if part.first.sequence > job.sequence:
+                break
+            for event in part.events:
+                if event.sequence == job.sequence:
+                    return event
+    return None
