@@ -156,7 +156,7 @@ def decode_transition(raw: bytes | None) -> Transition | None:
         Undecodable: the value is not a JSON object, or a field is missing or invalid.
         UnknownVersion: this release knows the type, but not the version.
     """
-    if raw is not None and b'"version"' not in raw:
+    if raw is not None and raw.find(b'"version"') < 0:  # `in` takes longer
         try:
             event: Transition = _transition_decoder().decode(raw)
         except msgspec.MsgspecError, RecursionError:

@@ -97,16 +97,17 @@ LATER_FIELDS: Final = frozenset(
     }
 )
 """Fields that the records and grants of the first release do not have. Readers must do without them."""
-_read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)
-_OPTIONAL_DEFAULTS: Final = _read_optional_fields(JobSpec())
-_NAMED_DEFAULTS: Final = tuple(zip(_OPTIONAL_FIELDS, _OPTIONAL_DEFAULTS, strict=True))
+_RARE_FIELDS: Final = tuple(name for name in _OPTIONAL_FIELDS if name != "concurrency_key")
+_read_rare_fields: Final = attrgetter(*_RARE_FIELDS)
+_RARE_DEFAULTS: Final = _read_rare_fields(JobSpec())
+_NAMED_DEFAULTS: Final = tuple(zip(_RARE_FIELDS, _RARE_DEFAULTS, strict=True))
 
 
 def copy_job_spec(source: Any, target: Any) -> None:
     """Copy the fields of `JobSpec` to a new event, record or grant.
 
     It runs three times for each job, and a loop takes three times as long as assignments. So there is a loop
-    only for the optional fields, which most jobs do not use.
+    only for the fields that most jobs do not use.
     """
     target.payload = source.payload
     target.tags = source.tags
@@ -114,7 +115,8 @@ def copy_job_spec(source: Any, target: Any) -> None:
     target.trace_context = source.trace_context
     target.workflow_id = source.workflow_id
     target.schedule_id = source.schedule_id
-    if _read_optional_fields(source) != _OPTIONAL_DEFAULTS:
+    target.concurrency_key = source.concurrency_key
+    if _read_rare_fields(source) != _RARE_DEFAULTS:
         for name, default in _NAMED_DEFAULTS:
             if (value := getattr(source, name)) is not default:
                 setattr(target, name, value)

@@ -376,10 +376,11 @@ class Changes:
                 change.is_follow_up = change.is_changed = True
             if event.replaces:
                 change.replaces = change.is_changed = True
-        elif type(event) in StepNoteChanges.EVENTS:
-            self.step_notes.add(event)
-        if fails_with_new_tag(event):
-            change.tagged_sequence, change.is_changed = event.sequence, True
+        else:
+            if type(event) in StepNoteChanges.EVENTS:
+                self.step_notes.add(event)
+            if fails_with_new_tag(event):
+                change.tagged_sequence, change.is_changed = event.sequence, True
 
     def _add_enqueue(self, change: JobChange, event: Enqueued) -> None:
         if change.record is not None:

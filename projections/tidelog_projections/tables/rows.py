@@ -90,7 +90,10 @@ def job_arrays(records: Sequence[JobRecord], columns: Sequence[JobColumn]) -> li
     arrays: list[list[object]] = []
     for column in columns:
         values = list(map(attrgetter(column.name), records))
-        arrays.append(list(map(column.write, values)) if column.write and any(values) else values)
+        write = column.write
+        if write is storable and "\0" not in "".join(filter(None, values)):
+            write = None
+        arrays.append(list(map(write, values)) if write and any(values) else values)
     return arrays
 
 
