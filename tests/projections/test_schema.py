@@ -107,3 +107,12 @@ async def test_three_reads_that_wait_for_a_lock_hold_up_no_other_one(postgres_ds
             await until(all_wait)
             assert await asyncio.wait_for(projection.positions(), 30) == {}
         await waiting
+
+
+@pytest.mark.usefixtures("projection")
+async def test_no_default_replaces_a_null_that_a_copy_leaves_out(tables: Tables) -> None:
+    query = (
+        "SELECT table_name, column_name FROM information_schema.columns WHERE table_schema = 'tidelog'"
+        " AND is_nullable = 'YES' AND column_default IS NOT NULL"
+    )
+    assert await tables.tuples(query) == []

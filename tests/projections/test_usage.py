@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from tests.at_work import at_work
@@ -23,6 +24,7 @@ from tidelog_projections.read.usage import progress
 from tidelog_projections.tables.statistics import NameLimit
 
 USAGE_TABLES = ("usage_by_hour", "usage_by_day", "usage_coverage")
+GUIDE = Path(__file__).parents[2] / "docs/how-to/usage.md"
 
 
 async def is_level(projection: Projection) -> bool:
@@ -188,6 +190,32 @@ async def test_a_quiet_partition_becomes_complete_only_while_a_projector_has_it_
         now = Instant(BEGIN + (5 * HOUR + minutes * 60) * SECOND)
         async with at_work(Projector(log, TOPICS, projection, clock=lambda now=now: now)):
             await until(lambda hour=hour: is_complete_until(hour), BOUND)
+
+
+async def test_a_projector_whose_clock_is_ahead_confirms_no_future_hour(projection, tables) -> None:
+    async def confirmed() -> list[tuple[bool]]:
+        return await tables.tuples(
+            "SELECT complete_until <= now() FROM usage_coverage WHERE complete_until > 'epoch'"
+        )
+
+    log = await log_of(Story())
+    async with at_work(Projector(log, TOPICS, projection, clock=lambda: Instant(wall_clock() + DAY))):
+        await until(confirmed, BOUND)
+    assert await confirmed() == [(True,)]
+
+
+@pytest.mark.usefixtures("projection")
+async def test_the_check_of_the_guide_is_true_only_for_a_complete_month(tables) -> None:
+    check = GUIDE.read_text().split("```sql")[1].partition("```")[0]
+    answers = [await tables.tuples(check)]  # before any projector of this release has run
+    for change in (
+        "INSERT INTO usage_coverage VALUES (0, '2027-02-01Z'), (1, '2027-01-31Z')",
+        "UPDATE usage_coverage SET complete_until = '2027-02-01Z', gaps = '{(,2027-01-01Z)}'",
+        "UPDATE usage_coverage SET gaps = '{(,2027-01-02Z)}' WHERE partition = 1",
+    ):
+        await tables.rows(change)
+        answers.append(await tables.tuples(check))
+    assert answers == [[(False,)], [(False,)], [(True,)], [(False,)]]
 
 
 @pytest.mark.parametrize("seed", [1, 2])

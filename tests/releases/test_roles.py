@@ -11,12 +11,15 @@ from tests.cli.running import Installation
 from tests.projections.log import TOPICS, log_of, write
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
+from tests.projections.test_usage import USAGE_TABLES, count
+from tests.projections.usage_story import Tenants, has_all
 from tests.releases.stored import RELEASES
 from tests.releases.test_upgraded_schemas import upgrade
 
 from tidelog import Settings
 from tidelog.monitor.app import Access, monitor_app
 from tidelog.roles.projector import rebuild
+from tidelog.util.clock import wall_clock
 from tidelog_projections.projection import Projection
 
 pytestmark = pytest.mark.parametrize(
@@ -198,3 +201,33 @@ async def test_lost_changes_are_closed_to_roles_without_the_steps(revoked, role,
     await upgrade(postgres_dsn)
     query = "SELECT has_table_privilege($1, 'lost_changes', 'SELECT')"
     assert await owner.tuples(query, role) == [(revoked == "queues",)]
+
+
+async def test_a_projector_with_its_own_role_counts_usage_after_an_upgrade(
+    role, owner, role_dsn, postgres_dsn
+):
+    await owner.rows(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {ALL_TABLES} TO {role}")
+    story = Tenants()
+    story.run(0.5, "acme", "zenith")
+    async with emptied_and_upgraded(owner, postgres_dsn), await Projection.connect(role_dsn) as own:
+        await count(await log_of(Story()), own, story)
+        await own.delete_old(wall_clock())
+    assert await has_all(owner, story)
+
+
+@pytest.mark.parametrize(
+    ("rights", "sees_usage"),
+    [
+        ("GRANT SELECT ON jobs TO {role}", True),
+        ("GRANT SELECT (job_id, state) ON jobs TO {role}", False),
+        ("GRANT SELECT ON jobs TO {role}; ALTER TABLE jobs ENABLE ROW LEVEL SECURITY", False),
+        ("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO {role}", False),
+    ],
+)
+async def test_an_upgrade_shows_usage_only_to_roles_that_see_all_keys(
+    rights, sees_usage, role, owner, postgres_dsn
+):
+    await owner.connection.execute(rights.format(role=role))
+    await upgrade(postgres_dsn)
+    query = "SELECT DISTINCT has_table_privilege($1, name, 'SELECT') FROM unnest($2::text[]) AS name"
+    assert await owner.tuples(query, role, USAGE_TABLES) == [(sees_usage,)]

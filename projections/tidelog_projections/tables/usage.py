@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 HOUR: Final = 3_600 * SECOND
 DAY: Final = 24 * HOUR
 DAYS_KEPT: Final = 450
+LATEST_COMMIT: Final = 300 * SECOND
+"""An event is in the log this soon after its time, even if the clocks of the hosts differ."""
 
 HOURS: Final = "usage_by_hour"
 DAYS: Final = "usage_by_day"
@@ -108,7 +110,12 @@ _POSITION: Final = (
 _BEGIN: Final = f"""
 INSERT INTO {COVERAGE} (partition, sequence) SELECT unnest($1::integer[]), $2 ON CONFLICT DO NOTHING
 """
-_CONFIRM: Final = f"UPDATE {COVERAGE} SET complete_until = greatest(complete_until, $2) WHERE partition = $1"
+# The server's clock must agree, because nothing takes back what a projector with a wrong clock has confirmed.
+_CONFIRM: Final = f"""
+UPDATE {COVERAGE} SET complete_until = greatest(
+    complete_until, least($2, date_bin('1 hour', now() - interval '{LATEST_COMMIT} us', 'epoch'))
+) WHERE partition = $1
+"""
 
 _EXPIRED: Final = "tstzmultirange(tstzrange(NULL, $1))"
 UNNOTED_EXPIRIES: Final = (

@@ -17,7 +17,6 @@ from tidelog.log.scan import event_in, scan
 from tidelog.roles.projector.records import entry_of
 from tidelog.util.clock import Clock, pause, unless_stopped
 from tidelog_events.errors import TidelogError
-from tidelog_events.instants import SECOND
 from tidelog_events.transitions import JobTransition
 from tidelog_events.usage import has_usage_facts
 from tidelog_postgres.connection import SCHEMA
@@ -40,8 +39,6 @@ _logger: Final = logging.getLogger("tidelog.projector.projector")
 T = TypeVar("T")
 
 _CHECK_SECONDS: Final = 5.0
-_LATEST_COMMIT: Final = 300 * SECOND
-"""An event is in the log this soon after its time, even if the clocks of the hosts differ."""
 _FIRST_STEP_BACK: Final = 1_000
 
 
@@ -90,7 +87,7 @@ class UsageRepair:
 
     async def _confirm_quiet(self, position: UsagePosition, projected: ProjectionPosition) -> None:
         """Move `complete_until` on to the present hour, if the tables have the whole partition."""
-        until = hour_of(self._clock() - _LATEST_COMMIT)
+        until = hour_of(self._clock() - usage.LATEST_COMMIT)
         if position.complete_until >= until:
             return
         if projected.next_offset >= await end_of_events(self._log, self._topic, position.partition):
