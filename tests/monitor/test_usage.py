@@ -1,9 +1,13 @@
 """The usage of concurrency keys, through the HTTP API and in Chromium."""
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
+import psycopg
 from playwright.sync_api import Page, expect
 from tests.monitor.conftest import Site
+from tests.monitor.test_repairs import address_of_tables
 
 EVER = {"since": "2000-01-01T00:00:00Z"}
 
@@ -51,3 +55,21 @@ def test_the_page_of_a_key_shows_its_usage_on_a_phone_too(site: Site, tab: Page)
     expect(tab.locator("#key-usage [data-label=Enqueued]")).to_have_text(["2", "2", "0"])
     tab.set_viewport_size({"width": 375, "height": 700})
     assert tab.evaluate("document.documentElement.scrollWidth") <= 375
+
+
+def test_after_an_upgrade_the_page_of_a_key_says_from_when_it_counts(site: Site, tab: Page) -> None:
+    enqueue(site, "upgraded-usage", "acme")
+    site.run("queues")  # waits for the tables
+    this_month = datetime.now(UTC).replace(day=1, hour=0, minute=0, second=0, microsecond=0)
+    with ThreadPoolExecutor() as thread:  # Playwright's event loop runs in this one
+        address = thread.submit(asyncio.run, address_of_tables(site)).result()
+    with psycopg.connect(address, autocommit=True) as sql:
+        sql.execute("UPDATE tidelog.usage_coverage SET gaps = multirange(tstzrange(NULL, %s))", [this_month])
+        try:
+            tab.goto("/queues/upgraded-usage?key=acme")
+            expect(tab.locator("#key-usage [data-label=Enqueued]")).to_have_text(["1", "1"])
+            expect(tab.locator("#key-usage tbody tr").last).to_contain_text("This period was not counted.")
+            since = tab.locator("#usage-gaps time")
+            expect(since).to_have_attribute("datetime", f"{this_month:%Y-%m-%dT%H:%M:%SZ}")
+        finally:
+            sql.execute("UPDATE tidelog.usage_coverage SET gaps = '{}'")

@@ -73,9 +73,10 @@ async def key_usage(
     if gaps and not allow_gaps:
         raise Problem(
             409,
-            f"The tables lack the usage from {gaps[0].since} until {gaps[0].until or 'now'}. Begin and end"
-            " the period at a full hour of UTC, or run `tidelog history --by-key`, which also reads the log."
-            " With allow_gaps=true, you get the totals of the other hours.",
+            f"The tables lack the usage from {gaps[0].since} until {gaps[0].until or 'now'}. Choose a"
+            " period without that time, from one full hour of UTC to another, or run `tidelog history"
+            " --by-key`, which also reads the log. With allow_gaps=true, you get the totals of the other"
+            " hours.",
         )
     keys, cursor = found.keys[:limit], None
     if len(found.keys) > limit:

@@ -15,11 +15,16 @@ if TYPE_CHECKING:
 
 
 class UsageRow(NamedTuple):
-    """The usage of a key in a period, and whether the tables have all of that period."""
+    """The usage of a key in a period.
+
+    Attributes:
+        usage: None if the tables have no hour of the period, since zeros would pass for a measurement.
+        gaps: the parts of the period that the figures leave out, each with None as its end if it has none.
+    """
 
     label: str
-    usage: KeyUsage
-    is_complete: bool
+    usage: KeyUsage | None
+    gaps: list[tuple[Instant, Instant | None]]
 
 
 async def usage_rows(tables: Projection, queue: QueueName, key: str, now: Instant) -> list[UsageRow]:
@@ -40,5 +45,7 @@ async def usage_rows(tables: Projection, queue: QueueName, key: str, now: Instan
             found = await counted_usage(tables, question, limit=1)
         except ProjectionRefused:
             return []
-        rows.append(UsageRow(label, found.keys[0] if found.keys else nothing, not found.uncounted))
+        [usage] = found.keys or [nothing]
+        gaps = [(start, None if end == LAST_INSTANT else end) for start, end in found.uncounted]
+        rows.append(UsageRow(label, None if found.uncounted == [(since, until)] else usage, gaps))
     return rows
