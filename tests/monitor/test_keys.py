@@ -116,11 +116,11 @@ def test_the_page_of_a_queue_lists_keys_and_changes_one(site: Site, tab: Page) -
 
 def test_the_row_of_a_key_leads_to_its_jobs(site: Site, tab: Page) -> None:
     for name, key in (("own", KEY), ("other", "globex")):
-        site.run("enqueue", "greet", "--queue", "tenants", "--key", name, "--concurrency-key", key)
+        site.run("enqueue", "greet", "--queue", "customers", "--key", name, "--concurrency-key", key)
     site.run("queues")  # waits for the tables
-    tab.goto("/queues/tenants")
+    tab.goto("/queues/customers")
     tab.get_by_role("link", name=f"List the jobs of {KEY}").click()
     expect(tab.get_by_role("textbox", name="Concurrency key")).to_have_value(KEY)
-    expect(tab.locator("tr[id^=job-]")).to_have_id("job-tenants/own")
+    expect(tab.locator("tr[id^=job-]")).to_have_id("job-customers/own")
     tab.get_by_role("link", name="Cancel …").click()
     expect(tab.locator("main")).to_contain_text("1 job")
