@@ -26,13 +26,6 @@ _MANY_SECONDS: Final = 0.02
 """After `_MANY_NOTIFICATIONS` for one partition within this time, the reader asks Postgres to notify at a
 fixed interval instead of after each append."""
 PUBLISH: Final = f"SELECT * FROM tidelog_log.publish($1::text[]::integer[], {PUBLISHED_AT_ONCE})"  # noqa: S608
-_READ: Final = (
-    "SELECT * FROM tidelog_log.publish_and_fetch($1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5)"
-)
-_PUBLISH_AND_READ_FEW: Final = f"""
-WITH found AS ({_READ})
-SELECT * FROM found WHERE end_offset IS NOT NULL OR NOT EXISTS (SELECT FROM found WHERE is_limit)
-"""  # noqa: S608
 _FEW_BYTES: Final = 32 * 1024
 """So much fits into the server's socket, so the server commits without waiting for its client."""
 _READ_STORED: Final = f"""
@@ -40,12 +33,29 @@ SELECT asked.*, "offset", appended_at, key, value, headers, block
 FROM unnest($1::text[]::integer[], $2::text[]::bigint[], $3::text[]::integer[]) AS asked (id, first, count),
     tidelog_log.read_stored(ARRAY[asked.id], ARRAY[asked.first], asked.count, {MAX_READ_BYTES})
 """  # noqa: S608
-_READ_NEWEST: Final = "SELECT * FROM tidelog_log.fetch_newest($1, $2, $3)"
 _NEWEST: Final = re.compile(r"([0-9]{1,18}) [0-9]+ ([1-9])")
 """A notification of `publish_newest`: the first offset, the first id and the number of records."""
 
 Bounds = Mapping[int, tuple[int, int]]
 """By partition id: the start offset and the end offset."""
+
+
+class _Statements:
+    """Those that read records, for two functions of the schema and a list of columns."""
+
+    def __init__(self, columns: str, read: str, read_newest: str) -> None:
+        arguments = "$1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5"
+        self.many = f"SELECT {columns} FROM tidelog_log.{read}({arguments})"  # noqa: S608
+        self.few = (
+            f"WITH found AS ({self.many}) SELECT * FROM found"  # noqa: S608
+            " WHERE end_offset IS NOT NULL OR NOT EXISTS (SELECT FROM found WHERE is_limit)"
+        )
+        self.newest = f"SELECT {columns} FROM tidelog_log.{read_newest}($1, $2, $3)"  # noqa: S608
+
+
+_WITH_TIMES: Final = _Statements("*", "publish_and_fetch", "fetch_newest")
+_WITHOUT_TIMES: Final = _Statements("*, 0::bigint", "publish_and_read", "read_newest")
+"""For the schema of 0.12.0, since a process may start before the upgrade."""
 
 
 async def publish(session: Session, partition_ids: list[int]) -> Bounds:
@@ -98,6 +108,10 @@ class PostgresReader(SignalledReader):
     def _longest_wait(self) -> float:
         return self._session.poll_seconds
 
+    @property
+    def _statements(self) -> _Statements:
+        return _WITH_TIMES if self._session.has_record_times else _WITHOUT_TIMES
+
     def _receive(self, tp: TopicPartition, news: str) -> None:
         if self._newest is None and not self._unread and (found := _NEWEST.fullmatch(news)):
             self._newest = tp, int(found[1]), int(found[2])
@@ -133,6 +147,8 @@ class PostgresReader(SignalledReader):
         if now - self._looked_at_all >= self._session.poll_seconds:
             self._looked_at_all = now
             self._unread = set(self._tps.values())
+            if not self._session.has_record_times:
+                await self._session.prepare(create=False)  # the schema may have been upgraded
         if self._newest is not None:
             newest, self._newest = self._newest, None
             records = await self._take_newest(*newest, max_records)
@@ -160,10 +176,10 @@ class PostgresReader(SignalledReader):
         places = as_array(offsets), as_array(offsets.values())
         fetch = partial(self._session.fetch, is_short=True)
         while True:
-            few = await fetch(_PUBLISH_AND_READ_FEW, *places, PUBLISHED_AT_ONCE, max_records, _FEW_BYTES)
+            few = await fetch(self._statements.few, *places, PUBLISHED_AT_ONCE, max_records, _FEW_BYTES)
             if len(few) > len(wanted) or all(offsets[id_] >= end for id_, _, end, *_ in few):
                 return few
-            many = await fetch(_READ, *places, 0, max_records, max_bytes)
+            many = await fetch(self._statements.many, *places, 0, max_records, max_bytes)
             # After a crash in between, the offsets must be given again.
             if all(now["end_offset"] >= then["end_offset"] for then, now in zip(few, many, strict=False)):
                 return many
@@ -176,7 +192,9 @@ class PostgresReader(SignalledReader):
             self._unread.add(tp)
             return []
         try:
-            rows = await self._session.fetch(_READ_NEWEST, self._ids[tp], offset, length, is_short=True)
+            rows = await self._session.fetch(
+                self._statements.newest, self._ids[tp], offset, length, is_short=True
+            )
         except BaseException:
             self._unread.add(tp)
             raise

@@ -42,6 +42,10 @@ MOVED: Final = "moved to "
 _AGAIN: Final = "again"
 """A notification that also stands for transactions that may commit later: see `notify_at_commit`."""
 STATEMENT_SECONDS: Final = 10.0
+_FIND_SCHEMA: Final = (
+    "SELECT to_regclass('tidelog_log.schema_version') IS NOT NULL,"
+    " to_regproc('tidelog_log.fetch_newest') IS NOT NULL"
+)
 _PREPARE_SECONDS: Final = 60.0
 _LOOKUP_SECONDS: Final = 5.0
 _FULL_SECONDS: Final = 5.0
@@ -155,6 +159,8 @@ class Session:
         """How many idle connections have not been used since `_close_unused`."""
         self._closing: asyncio.TimerHandle | None = None
         self.address = connector.address.shown
+        self.has_record_times = True
+        """Whether the functions return the times of records. Those of 0.12.0 do not."""
         self._server = server
         self._callbacks: defaultdict[str, set[Callback]] = defaultdict(set)
         self._together: dict[str, tuple[set[tuple[int, ...]], asyncio.Task[Rows]]] = {}
@@ -217,15 +223,15 @@ class Session:
         return cls(connector, listener, server, purpose)
 
     async def prepare(self, *, create: bool) -> None:
-        """Create or upgrade the schema; or only check that it is there.
+        """Create or upgrade the schema; or only check that it is there, and what it offers.
 
         Raises:
             LogUnavailable: Postgres does not respond.
             LogError: the schema is missing, or newer than this release.
         """
         if not create:
-            ((version,),) = await self.fetch("SELECT to_regclass($1)::text", "tidelog_log.schema_version")
-            if version is None:
+            ((exists, self.has_record_times),) = await self.fetch(_FIND_SCHEMA)
+            if not exists:
                 raise LogNotFound(
                     f"There is no log in Postgres at {self.address}. If TIDELOG_LOG and TIDELOG_POSTGRES name"
                     " the right database, run `tidelog up` or `tidelog init`."

@@ -448,7 +448,7 @@ BEGIN
     END IF;
 END $$;
 
--- The same without the times. Only 0.12.0 calls it.
+-- The same without the times. 0.12.0 calls it, and so does a reader that has not yet noticed the upgrade.
 CREATE OR REPLACE FUNCTION publish_and_read(
     partition_ids integer[], offsets bigint[], max_rows integer, max_records integer, max_bytes bigint
 ) RETURNS TABLE (
@@ -492,7 +492,7 @@ BEGIN
     WHERE r.partition_id = $1 AND r.id >= from_id AND r.id < from_id + length ORDER BY r.id;
 END $$;
 
--- The same without the times. Only 0.12.0 calls it.
+-- The same without the times. 0.12.0 calls it, and so does a reader that has not yet noticed the upgrade.
 CREATE OR REPLACE FUNCTION read_newest(partition_id integer, first_offset bigint, length integer)
 RETURNS TABLE (key bytea, value bytea, headers bytea) LANGUAGE plpgsql STABLE SET jit = off AS $$
 BEGIN
