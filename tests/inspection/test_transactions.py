@@ -60,7 +60,7 @@ async def test_doctor_and_why_name_it_and_advise_no_worker(kafka, on_kafka: Loca
         for each in job_id, other:
             await session.until(each, JobState.SCHEDULED)
         async with held(kafka.address, name, (topics.commands, 0)):
-            await session.claim(QUEUES[0])
+            await session.send(QUEUES[0], "claim", "worker-1", queue=QUEUES[0])  # no engine can read it
             later = replace(on_kafka, clock=lambda: wall_clock() + 15 * SECOND)
             findings = await later.examine("lag", "queues", "projection")
             [reason] = (await session.why(job_id)).reasons

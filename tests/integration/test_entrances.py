@@ -328,7 +328,9 @@ def test_a_handler_starts_the_jobs_of_another_application_as_declared(
     def bill(order: int) -> dict[str, object]:
         return {"wire_name": "bill", "payload": {"tenant": "relayed", "order": order}}
 
-    client, expected = producer.sync_client(), ["billing", 3, "relayed", "relayed", [{"tenant": "relayed"}]]
+    client = producer.sync_client()
+    tags = [{"tenant": "relayed"}, {"tidelog.started-for": "of-the-parent"}]
+    expected = ["billing", 3, "relayed", "relayed", tags]
     client.enqueue("start", {"job": bill(1)}, concurrency_key="of-the-parent")
     body = {"wire_name": "relay", "payload": {"call": bill(2)}, "concurrency_key": "of-the-parent"}
     api.post("/jobs", json=body).raise_for_status()

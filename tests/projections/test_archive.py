@@ -68,6 +68,7 @@ async def test_the_archive_applies_every_filter(archiving: Projection) -> None:
     story.pass_time(DAY)
     await archiving.apply(batch_of(story.events))
     others = {"states": (JobState.SUCCEEDED,), "any_tag": ("other",), "since": START + 1, "until": START}
+    others["job_ids"] = ("default/other",)
     for name in {field.name for field in fields(JobFilter)} - {"order"}:
         assert (await archiving.read(page, JobFilter(**{name: others.get(name, "other")}))).jobs == [], name
 
