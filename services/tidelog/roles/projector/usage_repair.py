@@ -38,7 +38,8 @@ _logger: Final = logging.getLogger("tidelog.projector.projector")
 
 T = TypeVar("T")
 
-_CHECK_SECONDS: Final = 5.0
+_CHECK_SECONDS: Final = 60.0
+"""Frequent checks would keep further connections open. A new assignment is checked at once."""
 _FIRST_STEP_BACK: Final = 1_000
 
 
