@@ -85,7 +85,8 @@ async def test_every_kind_of_value_arrives_and_none_is_in_the_log(app):
         assert seen == [(whole, {"text": BIG})]
         assert {s.name: s.value for s in await client.steps(job_id)}["call"] == BIG + "sc"
         assert max(map(len, harness.script())) < 2_000
-        assert {b"Quill" in each for each in (await stored(harness)).values()} == {app.encryption is None}
+        # Letters alone occur by chance in the base64 of the envelopes, which never has a space.
+        assert {b" Quill" in each for each in (await stored(harness)).values()} == {app.encryption is None}
         if app.encryption is None:
             assert harness.job(job_id).output_value == harness.jobs()[0].output_value == whole
 
