@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import psycopg
 import pytest
 from tests.cli.running import Installation
+from tests.log.conformance.cluster import read_to_end
 from tests.one_process import OnRealLog
 from tests.providers.postgres import create_database, drop_database
 from tests.providers.waiting import until, wait_until
@@ -132,9 +133,15 @@ class Site:
             lambda: in_sql(self.orders),
         ]
 
-    def log_has(self, text: str) -> bool:
-        query = "SELECT FROM tidelog_log.records WHERE position(%s IN value) > 0"
-        return any(self.rows(query, text.encode(), dsn=dsn) for dsn in (self.dsn, self.orders))
+    async def logged(self) -> bytes:
+        """The values of all topics in both databases. SQL would miss those that the cleaner has packed."""
+        records = []
+        for dsn in self.dsn, self.orders:
+            async with await open_log(dsn, create=False) as log:
+                for (topic,) in self.rows("SELECT name FROM tidelog_log.topics", dsn=dsn):
+                    for partition in range(await log.partitions(topic)):
+                        records += await read_to_end(log, topic, partition)
+        return b"\n".join(record.value or b"" for record in records)
 
     def succeeds(self, job_id: str) -> str | None:
         """Returns the job's concurrency key."""
@@ -192,8 +199,9 @@ def test_a_deploy_that_turns_encryption_on_and_its_abort(site: Site) -> None:
                 outbox.enqueue(connection, job, app=site.app())
             job_id = outbox.enqueue(connection, job, app=site.app(encryption=ENCRYPTION))
         assert site.succeeds(job_id) == "acme"
-    assert site.log_has("known")
-    assert not site.log_has("secret")
+    logged = asyncio.run(site.logged())
+    assert b"known" in logged
+    assert b"secret" not in logged
     assert not site.rows("SELECT FROM tidelog.large_values WHERE position('secret' IN value) > 0")
 
 
@@ -249,9 +257,10 @@ async def test_a_sender_that_can_ask_nobody_sends_only_the_types_that_it_has(sit
         await client.send(greet.job("is sent"), timeout=3)
         with pytest.raises(ReplyTimeout):
             await client.enqueue(greet.job("is enqueued"), timeout=0.5)
-    assert not site.log_has("unsent")
-    assert site.log_has("is sent")
-    assert site.log_has("is enqueued")
+    logged = await site.logged()
+    assert b"unsent" not in logged
+    assert b"is sent" in logged
+    assert b"is enqueued" in logged
 
     with site.worker("shop"):
         query = """SELECT tidelog.enqueue('bill', '{"tenant": "shared"}', key => 'k', prefix => %s)"""
