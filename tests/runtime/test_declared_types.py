@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import psycopg
 import pytest
 from tests.cli.running import Installation
-from tests.log.conformance.cluster import read_to_end
+from tests.log_contents import contents_of
 from tests.one_process import OnRealLog
 from tests.providers.postgres import create_database, drop_database
 from tests.providers.waiting import until, wait_until
@@ -134,14 +134,7 @@ class Site:
         ]
 
     async def logged(self) -> bytes:
-        """The values of all topics in both databases. SQL would miss those that the cleaner has packed."""
-        records = []
-        for dsn in self.dsn, self.orders:
-            async with await open_log(dsn, create=False) as log:
-                for (topic,) in self.rows("SELECT name FROM tidelog_log.topics", dsn=dsn):
-                    for partition in range(await log.partitions(topic)):
-                        records += await read_to_end(log, topic, partition)
-        return b"\n".join(record.value or b"" for record in records)
+        return await contents_of(self.dsn) + await contents_of(self.orders)
 
     def succeeds(self, job_id: str) -> str | None:
         """Returns the job's concurrency key."""

@@ -10,8 +10,9 @@ import psycopg
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from tests.cli.running import Installation
+from tests.log_contents import contents_of
 from tests.values.encryption import contract
-from tests.values.encryption.test_erasure import CONTROL, ERASED, KEPT, KEY, data_keys, dump_of, records_of
+from tests.values.encryption.test_erasure import CONTROL, ERASED, KEPT, KEY, data_keys, dump_of
 
 from tidelog import App, InvalidCommand, ReplyTimeout, Settings, Signal, outbox
 from tidelog.cli.admin import initialise
@@ -119,7 +120,7 @@ def test_nothing_of_an_erased_user_can_be_decrypted(tmp_path, postgres_dsn, monk
         before = asyncio.run(data_keys(postgres_dsn))[0]
         client.erase("ann")
 
-    stored = dump_of(postgres_dsn) + asyncio.run(records_of(settings))
+    stored = dump_of(postgres_dsn) + asyncio.run(contents_of(postgres_dsn))
     readable = stored + opened(stored, [KEY, *asyncio.run(data_keys(postgres_dsn))[0].values()])
     assert (ERASED.encode() in readable, KEPT.encode() in readable) == (False, True)
     assert (ERASED * 50_000).encode() in opened(stored, before.values())
@@ -134,7 +135,7 @@ async def test_without_an_engine_a_payload_is_written_only_if_its_key_is_certain
         with pytest.raises(ReplyTimeout):
             await client.signal_job("default/a", "no-key", KEPT, data_key=False, timeout=0.2)
 
-    records = await records_of(settings)
+    records = await contents_of(postgres_dsn)
     assert (b"unknown-key" in records, b"no-key" in records) == (False, True)
 
 
@@ -157,7 +158,7 @@ def test_an_outage_holds_back_neither_what_a_known_job_receives_nor_a_plain_sign
         client.send("mail", {"text": ERASED[::-1]}, member_of=job_id, timeout=1.5)
     installation.run("signal", "paid", "--payload", f'"{CONTROL}"', "--timeout", "0.3")
 
-    records = asyncio.run(records_of(settings))
+    records = asyncio.run(contents_of(postgres_dsn))
     of_ann = opened(records, asyncio.run(data_keys(postgres_dsn))[0].values())
     assert (ERASED.encode() in of_ann, ERASED[::-1].encode() in of_ann) == (True, True)
     assert CONTROL.encode() in records

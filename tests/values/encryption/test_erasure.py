@@ -5,7 +5,7 @@ import json
 import re
 import signal
 import subprocess
-from contextlib import aclosing, closing
+from contextlib import closing
 
 import asyncpg
 import httpx
@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from rocksdict import AccessType, Options, Rdict
 from tests.cli.running import SECONDS, Installation
+from tests.log_contents import contents_of
 from tests.providers.postgres import embedded_programs
 from tests.providers.waiting import wait_until
 from tests.values.encryption import contract
@@ -21,9 +22,6 @@ from tidelog import App, Settings, Signal, outbox
 from tidelog.cli.admin import initialise
 from tidelog.client.building.checking import check_command
 from tidelog.encryption import Encryption, Keys, KeyStoreUnavailable
-from tidelog.log.address import open_log
-from tidelog.log.port import TopicPartition
-from tidelog.log.scan import scan
 from tidelog.monitor.app import Access, monitor_app
 from tidelog_events.commands import Enqueue
 from tidelog_projections.tables import data_keys as table
@@ -76,18 +74,6 @@ def dump_of(dsn):
     return dump + b"".join(
         bytes.fromhex(found.decode()) for found in re.findall(rb"\\x((?:[0-9a-f]{2})+)", dump)
     )
-
-
-async def records_of(settings):
-    """The log may compress its rows, so a dump does not show all that they have."""
-    topics, values = settings.topics, []
-    async with await open_log(settings.log, create=False) as log:
-        for topic in (topics.commands, topics.replies, topics.state, *topics.history):
-            for partition in range(await log.partitions(topic)):
-                source = TopicPartition(topic, partition)
-                async with aclosing(scan(log, source, await log.end_offset(source))) as parts:
-                    values += [record.value or b"" async for records, _ in parts for record in records]
-    return b"\n".join(values)
 
 
 def store_of(folder):
@@ -270,7 +256,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
     erased_key, kept_key = (json.loads(dict(rows)[name])["data"].encode() for name in ("user-1", "user-2"))
     places = {
         "dump": dump_of(postgres_dsn),
-        "records": asyncio.run(records_of(settings)),
+        "records": asyncio.run(contents_of(postgres_dsn)),
         "store": store_of(tmp_path / "store"),
     }
     assert kept_key in places["dump"]
