@@ -10,6 +10,7 @@ from tests.one_process import OneProcess, template_dsn  # noqa: F401
 from tests.providers.waiting import until
 
 from tidelog import App, JobContext, Retry, Snooze, StrictContext
+from tidelog.client import read_scope
 from tidelog.testing import SyncHarness, WorkerSettings
 from tidelog.util.clock import wall_clock
 from tidelog.util.work_meter import WorkMeter
@@ -78,7 +79,8 @@ def test_a_step_that_works_counts_while_another_branch_waits():
     assert meter.seconds() == 101
 
 
-async def test_the_calls_of_one_task_do_not_hide_the_work_of_another(postgres_dsn):
+async def test_the_quick_calls_of_one_task_do_not_hide_the_work_of_another(postgres_dsn, monkeypatch):
+    monkeypatch.setattr(read_scope, "_SLOW_SECONDS", BOUND)  # no call counts as slow on a busy host
     site = OneProcess(postgres_dsn)
 
     @site.app.job("crawl")

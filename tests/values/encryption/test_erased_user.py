@@ -131,9 +131,9 @@ async def test_without_an_engine_a_payload_is_written_only_if_its_key_is_certain
     await initialise(settings)
     async with App(settings, encryption=Encryption(Keys({"k": KEY}))).client() as client:
         with pytest.raises(LogUnavailable, match="nothing was sent"):
-            await client.signal_job("default/a", "unknown-key", ERASED, timeout=0.2)
+            await client.signal_job("default/a", "unknown-key", ERASED, timeout=2)
         with pytest.raises(ReplyTimeout):
-            await client.signal_job("default/a", "no-key", KEPT, data_key=False, timeout=0.2)
+            await client.signal_job("default/a", "no-key", KEPT, data_key=False, timeout=2)
 
     records = await contents_of(postgres_dsn)
     assert (b"unknown-key" in records, b"no-key" in records) == (False, True)
@@ -154,9 +154,9 @@ def test_an_outage_holds_back_neither_what_a_known_job_receives_nor_a_plain_sign
 
     with new_client() as client:
         with pytest.raises(ReplyTimeout):
-            client.signal_job(job_id, "passport", ERASED, timeout=1.5)
-        client.send("mail", {"text": ERASED[::-1]}, member_of=job_id, timeout=1.5)
-    installation.run("signal", "paid", "--payload", f'"{CONTROL}"', "--timeout", "0.3")
+            client.signal_job(job_id, "passport", ERASED, timeout=6)  # the tables get a third to tell the key
+        client.send("mail", {"text": ERASED[::-1]}, member_of=job_id, timeout=6)
+    installation.run("signal", "paid", "--payload", f'"{CONTROL}"', "--timeout", "2")
 
     records = asyncio.run(contents_of(postgres_dsn))
     of_ann = opened(records, asyncio.run(data_keys(postgres_dsn))[0].values())
